@@ -82,7 +82,7 @@ fn run() -> ExitCode {
         return Tool::parse().run();
     }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
-    match cored_config::read(arguments, environment, node::limits::usable_cpus()) {
+    match cored_config::read(arguments, environment, node::limits::default_cores_max()) {
         Ok((config, notices)) => {
             share_full_pages();
             node::prepare();

@@ -6,5 +6,4 @@ pub(crate) mod cache;
 pub(crate) mod force_new_cluster;
 mod priority;
 pub(crate) mod readers;
-mod step_limiter;
 pub(crate) mod worker;

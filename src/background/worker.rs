@@ -29,9 +29,7 @@ use cored_store::types::Revision;
 
 use super::cache;
 use super::priority::yield_to_cores;
-use super::step_limiter::StepLimiter;
 use crate::allocator;
-use crate::node::governor::MemoryGauge;
 use crate::node::logging;
 
 /// The time over which one scrub of the latest checkpoint is spread: 3.4 MB/s for 2 GiB.
@@ -76,7 +74,6 @@ impl Background {
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
         reserve: DiskReserve,
-        memory: MemoryGauge,
         peers: CheckpointClient,
         replaced: impl Fn() + Send + 'static,
         ring: impl Fn() + Send + 'static,
@@ -98,7 +95,6 @@ impl Background {
             let mut scrub = Scrub { part: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };
             // When the current build began, while it takes its steps.
             let mut build_began = None;
-            let mut steps = StepLimiter::new(memory);
             loop {
                 scrub.catch_up(&checkpoints);
                 let wait = scrub.due.saturating_duration_since(Instant::now());
@@ -116,10 +112,6 @@ impl Background {
                 };
                 match job {
                     Job::Build(build) => {
-                        match build_began {
-                            Some(_) => steps.wait_for_room(),
-                            None => steps.begin_build(),
-                        }
                         let began = build_began.take().unwrap_or_else(Instant::now);
                         let built = run(&mut checkpoints, &build, &reserve, began);
                         if built.as_ref().is_some_and(|it| it.is_partial()) {

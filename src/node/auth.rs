@@ -10,6 +10,7 @@ use cored_api::auth::sessions::Sessions;
 use cored_api::auth::signatures::Signatures;
 use cored_api::auth::tokens::Issuer;
 use cored_config::{AuthToken, Config};
+use cored_engine::memory::MemoryPlan;
 
 use super::{Failure, system};
 
@@ -20,8 +21,8 @@ const NICENESS: i32 = 5;
 
 const CORES_PER_THREAD: u16 = 4;
 
-pub(super) fn issuer(config: &Config) -> Result<Issuer, Failure> {
-    let tokens_max = super::limits::tokens_max(cored_os::memory_bytes());
+pub(super) fn issuer(config: &Config, plan: &MemoryPlan) -> Result<Issuer, Failure> {
+    let tokens_max = super::limits::tokens_max(plan);
     let sessions = Sessions::new(config.auth_token_ttl, tokens_max);
     Ok(match &config.auth_token {
         AuthToken::None => Issuer::None,

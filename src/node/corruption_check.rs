@@ -212,7 +212,7 @@ async fn compare_compacted(
     }
     let status = status(queue).await?;
     let checkpoint_bytes = shared.latest.in_memory().map_or(0, |it| it.logical_bytes());
-    let is_large = checkpoint_bytes.max(status.db_bytes as u64) > shared.memory_bytes / 2;
+    let is_large = checkpoint_bytes.max(status.db_bytes as u64) > shared.plan.limit / 2;
     if is_large || status.members.len() == 1 {
         return Ok(());
     }

@@ -67,6 +67,9 @@ pub(super) fn log(event: LogEvent) {
         LogEvent::Memory { member, is_full: false } => {
             tracing::info!(%member, "the memory of another member has room again");
         }
+        LogEvent::LeftBehind { member } => {
+            tracing::warn!(%member, "the data does not fit in the memory of another member, which falls behind");
+        }
         LogEvent::AutoCompaction { at, retention, step } => log_compaction(at.0, retention, step),
     }
 }

@@ -12,7 +12,7 @@ use cored_disk::disk_reserve::{DiskReserve, LogReserve};
 use cored_disk::logs::{self, CoreLog};
 use cored_disk::pacing::DiskPacer;
 use cored_engine::request::{Error, Request};
-use cored_engine::{CoreMessage, Engine, EngineSettings, Setup};
+use cored_engine::{CoreMessage, Engine, EngineSettings, Memory, Setup};
 use cored_frontend::{Incoming, Meters};
 use cored_metrics::{Facts, LimitUse, Process, StorageUse};
 use cored_net::runtime;
@@ -30,7 +30,8 @@ use super::core::{self, Parts};
 use super::core_threads::{CoreThread, Exit};
 use super::corruption_check;
 use super::event_log;
-use super::limits::ClientPools;
+use super::governor::Sample;
+use super::limits;
 use super::mesh::Mesh;
 use super::profile;
 use super::shared::{Event, Shared};
@@ -167,7 +168,7 @@ fn new_api(
 
 pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
     let Identity { cluster, member, .. } = shared.identity;
-    let pools = ClientPools::new(&shared.config, shared.memory_bytes);
+    let memory = shared.memory.get().for_engine();
     EngineSettings {
         member,
         session: logs::salt(),
@@ -175,7 +176,7 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
         members: shared.members.configuration.clone(),
         checkpoint_bytes: shared.config.checkpoint_wal_bytes,
         scales_wal_limit: shared.config.scales_wal_limit,
-        memory: shared.memory.get().1,
+        memory,
         chunk_bytes: CHUNK_BYTES,
         raft_tick_ms: u64::try_from(shared.config.election.as_millis() / 10).expect("at most 50 s"),
         hub: HubConfig {
@@ -185,18 +186,19 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
             progress_notify_ms: u64::try_from(shared.config.watch_progress_interval.as_millis())
                 .unwrap_or(u64::MAX),
             waiting_bytes_max: WATCH_WAITING_BYTES_MAX,
-            responses_bytes_max: pools.watch_responses,
-            watchers_max: pools.watchers,
+            responses_bytes_max: shared.plan.events as usize,
+            watchers_max: (shared.plan.watchers >> 10) as usize,
             history_bytes: WATCH_HISTORY_BYTES,
         },
         priority: shared.config.leader_priority,
         auto_compaction: shared.config.auto_compaction,
-        limits: engine_limits(),
+        limits: engine_limits(&memory),
     }
 }
 
-fn engine_limits() -> cored_store::limits::Limits {
+fn engine_limits(memory: &Memory) -> cored_store::limits::Limits {
     let mut limits = cored_store::limits::Limits::SERVER;
+    limits.log_backlog_bytes = limits.log_backlog_bytes.min(memory.versions_bytes_max as usize);
     if cfg!(debug_assertions) {
         // A test can thus cause range moves by the rate of its requests, without filling a CPU.
         limits.one_core_busy_us = 10_000;
@@ -273,11 +275,8 @@ fn settings(shared: &Shared) -> Settings {
     let ticks = config.election.as_millis() / config.heartbeat.as_millis();
     let least_ms = ticks * 3 / 2 * config.heartbeat.as_millis();
     Settings {
-        cached_tokens_max: super::limits::cached_tokens_max(
-            shared.memory_bytes,
-            shared.config.cores,
-        ),
-        write_rows_bytes_max: super::limits::write_rows_bytes_max(shared.memory_bytes),
+        cached_tokens_max: limits::cached_tokens_max(&shared.plan, config.cores),
+        write_rows_bytes_max: limits::write_rows_bytes_max(&shared.plan),
         max_request_bytes: config.max_request_bytes,
         max_txn_ops: config.max_txn_ops,
         client_urls: config.advertise_client_urls.iter().map(ToString::to_string).collect(),
@@ -335,6 +334,7 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
             certificates: conditions::certificates::expiries(),
             conditions: conditions::states(),
             storage: storage_use(&shared),
+            memory_budgets: shared.memory.get().plan.lines().into(),
             process: Process::read(),
         };
         cored_metrics::page(&shared.metrics, &facts)
@@ -345,14 +345,15 @@ fn storage_use(shared: &Shared) -> StorageUse {
     let checkpoint = shared.latest.in_memory();
     let segment_bytes = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.segment_bytes());
     let live_bytes = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.live_segment_bytes());
-    let (used, memory) = shared.memory.get();
+    let Sample { memory: used, plan, .. } = shared.memory.get();
     StorageUse {
         index_bytes: checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.index_bytes()),
-        index_bytes_max: memory.index_bytes_max,
+        index_bytes_max: plan.stored,
+        stored_bytes: shared.order.usage().memory.stored_bytes(),
         memory_limit_bytes: used.limit_bytes,
         memory_used_bytes: used.used_bytes,
         heap_live_bytes: crate::allocator::live_bytes(),
-        is_memory_full: shared.order.usage().is_memory_full(),
+        is_memory_full: shared.order.usage().memory.is_full(),
         segment_bytes,
         garbage_bytes: segment_bytes.saturating_sub(live_bytes),
         cache_bytes: checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.cache().bytes()),

@@ -1,11 +1,14 @@
 //! Checks machine and process limits at startup: file descriptors and CPUs. Otherwise the executors
-//! would fail later with more obscure errors.
+//! would fail later with more obscure errors. Also turns the plan of the memory into counts.
 
 use cored_api::shares::Pools;
 use cored_disk::logs;
+use cored_engine::memory::MemoryPlan;
+use cored_frontend::{CONNECTION_BYTES, FrontLimits, STREAM_BYTES};
 use cored_os::{Resource, kernel, raise};
 
 use super::failure::Failure;
+use super::governor;
 
 /// Descriptors that a core needs besides connections: rings, eventfds, listeners, the first
 /// segments of its log.
@@ -13,6 +16,9 @@ const FILES_PER_CORE: u64 = 32;
 
 /// Descriptors that the process needs besides those of its cores.
 const FILES: u64 = 64;
+
+/// The initial size of the kernel's receive buffer of a socket. A small member does not let it grow.
+const RECEIVE_BUFFER_BYTES: usize = 128 << 10;
 
 /// Machine properties that are logged at startup.
 #[derive(Debug, Clone, Default)]
@@ -29,6 +35,11 @@ pub fn usable_cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
+/// The most cores that a member uses unless `--cores` is set: as many as its CPUs and its memory allow.
+pub fn default_cores_max() -> usize {
+    usable_cpus().min(MemoryPlan::cores_max(cored_os::memory_bytes()) as usize)
+}
+
 /// Assigns one of `cpus` to each core. Cores are only pinned if there is one for each CPU, and a
 /// quota does not make fewer CPUs `usable`. Otherwise several processes on one machine would crowd
 /// onto the same CPUs.
@@ -41,11 +52,19 @@ pub(super) fn assign_cpus(cores: u16, cpus: &[usize], usable: usize) -> Vec<Opti
 }
 
 /// Raises the file descriptor limit to its maximum, and checks that it suffices for `cores`. Warns
-/// if the CPUs do not.
+/// if the CPUs or the memory do not.
 pub(super) fn check(cores: u16) -> Result<Machine, Failure> {
     let cpus = usable_cpus();
     if usize::from(cores) > cpus {
         tracing::warn!(cores, cpus, "--cores exceeds the available CPUs, which reduces throughput");
+    }
+    let cores_max = MemoryPlan::cores_max(cored_os::memory_bytes());
+    if u64::from(cores) > cores_max {
+        tracing::warn!(
+            cores,
+            cores_max,
+            "--cores is high for the memory limit, which leaves less for clients"
+        );
     }
     let nofile = raise(Resource::Nofile);
     let needed = FILES + FILES_PER_CORE * u64::from(cores);
@@ -76,45 +95,45 @@ pub(super) fn client_connections(
     usize::try_from(connections).unwrap_or(usize::MAX)
 }
 
-/// The leader holds several copies of a write's response within one turn. The governor cannot react
-/// that fast, and has no connection to close if a follower has forwarded the write.
-pub(super) fn write_rows_bytes_max(memory_bytes: u64) -> usize {
-    ((memory_bytes / 64) as usize).clamp(2 << 20, cored_store::txn::RESPONSE_BYTES_MAX)
+/// The leader holds several copies of a write's response within one turn, and has no reservation for
+/// them if a follower has forwarded the write.
+pub(super) fn write_rows_bytes_max(plan: &MemoryPlan) -> usize {
+    ((plan.responses / 4) as usize).clamp(2 << 20, cored_store::txn::RESPONSE_BYTES_MAX)
 }
 
-/// The simple tokens that a member stores. At about 250 bytes each, they take an eighth of its memory.
-pub(super) fn tokens_max(memory_bytes: u64) -> usize {
-    (memory_bytes / 2048) as usize
+/// The simple tokens that a member stores. At about 250 bytes each, they take three quarters of the
+/// budget for tokens.
+pub(super) fn tokens_max(plan: &MemoryPlan) -> usize {
+    (plan.tokens / 4 * 3 / 250) as usize
 }
 
-/// The tokens that each core caches. A signed one takes up to a kilobyte, so they take a sixteenth.
-pub(super) fn cached_tokens_max(memory_bytes: u64, cores: u16) -> usize {
-    ((memory_bytes / 16 / 1024 / u64::from(cores)) as usize).min(100_000)
+/// The tokens that each core caches. A signed one takes up to a kilobyte, and they get the rest.
+pub(super) fn cached_tokens_max(plan: &MemoryPlan, cores: u16) -> usize {
+    ((plan.tokens / 4 / 1024 / u64::from(cores)) as usize).clamp(1, 100_000)
 }
 
-/// The sizes of the pools that a core's clients share. Each gets a sixteenth of the memory, within
-/// bounds that suit the largest requests and responses.
-pub(super) struct ClientPools {
-    /// Bytes.
-    pub connections: Pools<usize>,
-    pub watch_responses: usize,
-    /// A count. Each takes about a kilobyte.
-    pub watchers: usize,
-}
-
-impl ClientPools {
-    pub(super) fn new(config: &cored_config::Config, memory_bytes: u64) -> ClientPools {
-        let part = |divisor: u64| (memory_bytes / divisor / u64::from(config.cores)) as usize;
-        let message_bytes = cored_proto::sizes::message_bytes(config.max_request_bytes);
-        ClientPools {
-            connections: Pools {
-                requests: part(16).min(256 << 20).max(16 * message_bytes),
-                responses: part(16).clamp(64 << 20, 96 << 20),
-                buffers: part(16).max(16 << 20),
-            },
-            watch_responses: part(16).clamp(8 << 20, 128 << 20),
-            watchers: (part(16) >> 10).clamp(1 << 15, 1 << 20),
-        }
+/// The frontend's limits that follow from the plan. The connections get as much as with an empty
+/// store; the governor lowers their budget as the data grows.
+pub(super) fn of_clients(plan: &MemoryPlan) -> FrontLimits {
+    let connections_bytes = governor::connections_bytes(plan, u64::MAX) as usize;
+    let all_streams_max = connections_bytes / STREAM_BYTES;
+    // What may arrive for each of a thousand requests before they have memory.
+    let waiting_bytes = (plan.connections / 1024) as usize;
+    FrontLimits {
+        connections_max: connections_bytes / 2 / CONNECTION_BYTES,
+        // A client that knows its share waits for a stream, instead of being rejected.
+        streams_max: u32::try_from(all_streams_max / 2).unwrap_or(u32::MAX),
+        all_streams_max,
+        pools: Pools {
+            requests: plan.requests as usize,
+            // The rest is the spare memory.
+            responses: (plan.responses / 9 * 8) as usize,
+            connections: connections_bytes,
+        },
+        first_window_bytes: waiting_bytes.clamp(16 << 10, 128 << 10) as u32,
+        receive_buffer_bytes: (waiting_bytes <= RECEIVE_BUFFER_BYTES)
+            .then_some(RECEIVE_BUFFER_BYTES),
+        ..FrontLimits::default()
     }
 }
 

@@ -78,6 +78,7 @@ use cored_disk::convert::convert;
 use cored_disk::data_dir::{DataDirectory, Identity};
 use cored_disk::disk_reserve::{DiskReserve, ReserveThread};
 use cored_disk::logs::{self, Logs};
+use cored_engine::memory::MemoryPlan;
 use cored_engine::order::Order;
 use cored_engine::{CoreMessage, STOP_MS};
 use cored_frontend::{Acceptor, FrontLimits, Incoming, StartupServer};
@@ -94,7 +95,7 @@ use crate::standby;
 use barrier::Barrier;
 use core_threads::CoreThread;
 use executor::CoreSetup;
-use governor::Governor;
+use governor::{Consumers, Governor};
 use io_methods::{IoMethods, IoSetup};
 use mesh::{CoreWaker, Mesh};
 use shared::{Event, Shared};
@@ -109,13 +110,6 @@ const GRACE: Duration = Duration::from_secs(5);
 /// How long the cores have to drain and close their logs after `GRACE`: twice the time allowed for
 /// the final checkpoint.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(2 * STOP_MS);
-
-/// Memory budget for a client connection with a few streams. Without TLS, an idle one needs 14 KiB,
-/// and a watch over HTTP/1.1 46 KiB.
-const CONNECTION_BYTES: u64 = 128 << 10;
-
-/// Memory budget for an open stream. An idle watch or keepalive stream needs 6 to 7 KiB.
-const STREAM_BYTES: u64 = 8 << 10;
 
 /// File descriptors are reserved for this many segments, which hold about 150 GB of values.
 const SEGMENT_FILES: usize = 4096;
@@ -156,7 +150,8 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let io = IoSetup::choose(config.io, config.cores)?;
     // Replaying the logs may take minutes, and a port conflict should be reported immediately.
     let probes = serve_probes(&config)?;
-    let issuer = Arc::new(auth::issuer(&config)?);
+    let plan = MemoryPlan::new(cored_os::memory_bytes(), config.cores);
+    let issuer = Arc::new(auth::issuer(&config, &plan)?);
     let audit = logging::audit::open(&config).map_err(system("open the audit log"))?;
     let (config, data_dir) = open_directory(config)?;
     let tls = listen::tls(&config)?;
@@ -167,7 +162,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
 
     let StoredState { data_dir, checkpoints, logs, members, took } =
         StoredState::read(data_dir, &config, &io.logs, &peer_tls, &reserve)?;
-    banner(&config, data_dir.identity(), &machine);
+    banner(&config, data_dir.identity(), &machine, &plan);
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
     let meshes = Mesh::new(config.cores, CoreMessage::peer_bytes);
@@ -179,19 +174,19 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
     order.usage().set_quota(config.quota_bytes);
     let uploads = checkpoints.sender(Arc::clone(&order));
-    let governor = Governor::new(&checkpoints.settings().cache, config.value_cache_bytes);
-    let background = start_background(checkpoints, &reserve, &governor, peers, &events, bell())?;
+    let governor = Governor::new(&checkpoints.settings().cache, &config);
+    let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let restart = reseeder(&events);
     let (source, requests) =
         standby::startup::start(&config, data_dir.identity(), Arc::clone(&peer_tls), restart)?;
-    let limits = front_limits(&config, &machine, &peer_listeners, &members);
+    let limits = front_limits(&config, &plan, &machine, &peer_listeners, &members);
     let shared = Arc::new(Shared {
         has_initial_corrupt_check: has_initial_corrupt_check(&config, &members),
         clock: Clock::start(),
         order,
-        memory_bytes: cored_os::memory_bytes(),
+        plan,
         memory: governor.gauge(),
-        backups: Backups::new(background.latest(), governor.gauge().into_room_bytes()),
+        backups: Backups::new(background.latest(), plan.backups),
         latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
         barrier: Arc::new(Barrier::new(config.cores)),
@@ -305,22 +300,26 @@ fn start_governor(
     incoming: &[Incoming],
     bell: CoreWaker<CoreMessage>,
 ) -> Result<(), Failure> {
-    let clients = incoming.iter().map(Incoming::client_memory).collect();
-    let started = governor.start(shared.backups.clone(), clients, move || bell.wake(0));
+    let consumers = Consumers {
+        order: Arc::clone(&shared.order),
+        backups: shared.backups.clone(),
+        clients: incoming.iter().map(Incoming::client_memory).collect(),
+        connections: incoming[0].connections_budget(),
+    };
+    let started = governor.start(consumers, move || bell.wake(0));
     started.map_err(system("start the memory governor"))
 }
 
 fn start_background(
     checkpoints: Checkpoints,
     reserve: &DiskReserve,
-    governor: &Governor,
     peers: cored_peer::CheckpointClient,
     events: &Sender<Event>,
     bell: CoreWaker<CoreMessage>,
 ) -> Result<Background, Failure> {
     let events = events.clone();
     let replaced = move || drop(events.send(Event::Replaced));
-    Background::start(checkpoints, reserve.clone(), governor.gauge(), peers, replaced, ring(bell))
+    Background::start(checkpoints, reserve.clone(), peers, replaced, ring(bell))
         .map_err(system("start the checkpoint thread"))
 }
 
@@ -420,6 +419,7 @@ fn start_cores(
 
 fn front_limits(
     config: &Config,
+    plan: &MemoryPlan,
     machine: &limits::Machine,
     peer_listeners: &[cored_peer::Listener],
     members: &Members,
@@ -430,21 +430,19 @@ fn front_limits(
         cored_peer::files_max(peer_listeners, config.cores, others) + SEGMENT_FILES + standby_files;
     let connections_max =
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);
-    let memory_bytes = cored_os::memory_bytes();
+    let planned = limits::of_clients(plan);
     FrontLimits {
-        connections_max: connections_max.min((memory_bytes / CONNECTION_BYTES) as usize),
-        streams_max: config.max_concurrent_streams,
-        all_streams_max: (memory_bytes / 4 / STREAM_BYTES) as usize,
-        pools: limits::ClientPools::new(config, memory_bytes).connections,
+        connections_max: connections_max.min(planned.connections_max),
+        streams_max: config.max_concurrent_streams.min(planned.streams_max),
         ping_interval_min: config.keepalive_min_time,
         keepalive_interval: config.keepalive_interval,
         keepalive_timeout: config.keepalive_timeout,
         grace: GRACE,
-        ..FrontLimits::default()
+        ..planned
     }
 }
 
-fn banner(config: &Config, identity: &Identity, machine: &limits::Machine) {
+fn banner(config: &Config, identity: &Identity, machine: &limits::Machine, plan: &MemoryPlan) {
     tracing::info!(
         cored_version = VERSION,
         etcd_version = ETCD_VERSION,
@@ -463,6 +461,7 @@ fn banner(config: &Config, identity: &Identity, machine: &limits::Machine) {
         nofile = machine.nofile,
         "starting a cored member"
     );
+    governor::log_plan(plan);
 }
 
 /// Also prints the banner on a terminal, and warns about client URLs that are open to the network.

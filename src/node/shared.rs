@@ -11,6 +11,7 @@ use cored_api::services::backup::ArchiveReports;
 use cored_config::Config;
 use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::data_dir::Identity;
+use cored_engine::memory::MemoryPlan;
 use cored_engine::order::Order;
 use cored_frontend::FrontLimits;
 use cored_os::Clock;
@@ -30,8 +31,8 @@ pub(super) struct Shared {
     pub has_initial_corrupt_check: bool,
     pub clock: Clock,
     pub order: Arc<Order>,
-    /// The memory limit at startup.
-    pub memory_bytes: u64,
+    /// The plan for the limit at startup. `memory` has the current one.
+    pub plan: MemoryPlan,
     pub memory: MemoryGauge,
     pub backups: Backups,
     pub latest: LatestCheckpoint,

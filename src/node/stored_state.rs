@@ -142,7 +142,7 @@ fn open_checkpoints(
 ) -> Result<Checkpoints, cored_disk::Error> {
     // `open` reports what is wrong with the directory.
     if let Ok(index_bytes) = sizing::stored_index_bytes(data_dir) {
-        sizing::require(index_bytes, sizing::memory_to_start(index_bytes))?;
+        sizing::require_to_start(index_bytes)?;
     }
     Checkpoints::open(Arc::new(OsFileSystem), data_dir.path(), data_dir.identity(), settings)
 }

@@ -1,7 +1,9 @@
 //! Members with little memory: they are never killed for it, and every recovery fits in the limit.
 //! The tests need permission to create a cgroup, which root usually has, and are skipped otherwise.
 
+use std::fs;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
@@ -9,11 +11,16 @@ use std::time::Duration;
 use crate::common;
 use crate::common::cgroup::Cgroup;
 use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
+use crate::common::grpc::{self, Request};
 use crate::common::http::{b64, number};
 use crate::common::wait::{Period, wait_until};
+use crate::common::workload::{self, PUT};
 use crate::common::{Http, Process, Server};
+use crate::memory_soak::BACKSTOP;
 use cored_store::format_version::Release;
+use prost::Message;
 use serde_json::{Value, json};
+use tokio::task::JoinSet;
 
 const MEMORY_BYTES: u64 = 128 << 20;
 
@@ -62,7 +69,7 @@ fn write(port: u16, run: usize) -> usize {
     written.into_inner()
 }
 
-/// The first run has no memory limit and no early checkpoints, so it leaves all data in the WAL.
+/// The first run has no memory limit, so it leaves all data in the WAL.
 #[test]
 fn startup_without_enough_memory_reports_how_much_it_needs() {
     let Some(cgroup) = Cgroup::with_memory("less", 160 << 20) else {
@@ -130,10 +137,13 @@ fn a_member_with_a_full_index_survives_the_deletion_of_its_keys() {
     wait_until("puts resume", || server.call("/v3/kv/put", &json!({ "key": b64("key") })).0 == 200);
 }
 
-/// Puts keys of 1,000 bytes until they take 40 MB, which is about the index of a full member.
-fn put_long_keys(port: u16, lease: i64) {
+/// The index of a full member, in MB.
+const FULL_MB: usize = 40;
+
+/// Puts keys of 1,000 bytes until they take `mb`, or the cluster is full.
+fn put_long_keys(port: u16, lease: i64, mb: usize) {
     let mut http = Http::connect(port);
-    for txn in 0..400 {
+    for txn in 0..10 * mb {
         let put = |n| {
             let key = b64(format!("{txn:03}/{n:0996}"));
             json!({ "request_put": { "key": key, "lease": lease } })
@@ -155,7 +165,7 @@ fn a_member_survives_the_revocation_of_a_lease_that_has_all_its_keys() {
     };
     let server = Server::start_with(|command| cgroup.add(command));
     assert_eq!(server.call("/v3/lease/grant", &json!({ "ID": 7, "TTL": 3600 })).0, 200);
-    put_long_keys(server.place.client, 7);
+    put_long_keys(server.place.client, 7, FULL_MB);
     // The call may time out while the revocation waits for checkpoints.
     server.call("/v3/lease/revoke", &json!({ "ID": 7 }));
     let all = json!({ "key": b64("\0"), "range_end": b64("\0"), "count_only": true });
@@ -179,11 +189,114 @@ fn a_large_leader_rejects_a_deletion_that_would_kill_a_small_follower() {
     cluster.restart_with(small, |command| cgroup.add(command));
     cluster.wait_ready(small);
     cluster.wait_for_latest_version();
-    put_long_keys(cluster.ports()[leader], 0);
+    put_long_keys(cluster.ports()[leader], 0, FULL_MB * 3 / 4);
     let all = json!({ "key": b64("\0"), "range_end": b64("\0") });
     let (_, response) = cluster.call(leader, "/v3/kv/deleterange", &all);
     assert_eq!(response["message"], "etcdserver: request is too large", "{response}");
     assert_eq!(cgroup.oom_kills(), 0);
+}
+
+#[test]
+fn a_learner_that_is_too_small_falls_behind_until_the_data_fits_again() {
+    let Some(cgroup) = Cgroup::with_memory("learner", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let mut cluster = Cluster::alone();
+    cluster.grow(0, true);
+    cluster.members[1].process.kill();
+    cluster.restart_with(1, |command| cgroup.add(command));
+    cluster.wait_ready(1);
+    put_long_keys(cluster.ports()[0], 0, 2 * FULL_MB);
+    assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
+    wait_until("it is left behind", || cluster.log(0).contains("which falls behind"));
+    let put = json!({ "key": b64("key") });
+    assert_eq!(cluster.call(0, "/v3/kv/put", &put).0, 200);
+
+    let long_keys = json!({ "key": b64("0"), "range_end": b64(":") });
+    let (_, deleted) = cluster.call(0, "/v3/kv/deleterange", &long_keys);
+    assert_eq!(number(&deleted["deleted"]), 2000 * FULL_MB as i64, "{deleted}");
+    let revision = &cluster.call(0, "/v3/kv/put", &put).1["header"]["revision"];
+    assert_eq!(cluster.call(0, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
+    let read = json!({ "key": b64("key"), "serializable": true });
+    wait_until("it has caught up", || {
+        // It restarts if it copies a checkpoint.
+        let response = Http::try_connect(cluster.ports()[1])
+            .and_then(|mut http| http.call("/v3/kv/range", &read));
+        response.is_ok_and(|(_, response)| response["header"]["revision"] == *revision)
+    });
+    assert_eq!(cgroup.oom_kills(), 0);
+}
+
+#[test]
+fn a_member_whose_checkpoints_fail_accepts_only_what_it_can_start_with() {
+    let Some(cgroup) = Cgroup::with_memory("failing", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let mut server = Server::start_with(|command| cgroup.add(command));
+    server.put("key", "value");
+    assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
+    let checkpoints = server.place.member().join("checkpoint");
+    let moved = server.place.directory.path().join("moved");
+    fs::rename(&checkpoints, &moved).expect("a directory");
+    fs::write(&checkpoints, "").expect("a file in its place");
+    let value = b64("v".repeat(100_000));
+    let put =
+        |n: usize| server.call("/v3/kv/put", &json!({ "key": b64(n.to_string()), "value": value }));
+    let stored = (0..).take_while(|n| put(*n).0 == 200).count();
+
+    server.process.kill();
+    fs::remove_file(&checkpoints).expect("a file");
+    fs::rename(&moved, &checkpoints).expect("a directory");
+    server.restart_with(|command| cgroup.add(command));
+    assert!(server.get(&(stored - 1).to_string()).is_some());
+    wait_until("puts resume", || server.call("/v3/kv/put", &json!({ "key": b64("key") })).0 == 200);
+    assert_eq!(cgroup.oom_kills(), 0);
+}
+
+#[test]
+fn large_puts_beyond_the_share_of_their_connection_wait() {
+    let Some(cgroup) = Cgroup::with_memory("waiting", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    let put = workload::put("key", &"v".repeat(1_000_000)).encode_to_vec();
+    let put = Arc::new(Request::new(PUT, &put));
+    let port = server.port();
+    grpc::runtime().block_on(async {
+        let connection = grpc::connect(port).await.expect("a connection");
+        let mut calls = JoinSet::new();
+        for _ in 0..100 {
+            let connection = connection.clone();
+            let put = Arc::clone(&put);
+            calls.spawn(async move { grpc::exchange_on(connection, port, &put).await });
+        }
+        for reply in calls.join_all().await {
+            let reply = reply.expect("a reply");
+            assert_eq!(reply.code, 0, "{}", reply.text);
+        }
+    });
+    assert!(!server.process.output.text().contains(BACKSTOP));
+}
+
+#[test]
+fn one_connection_may_have_most_of_the_watchers() {
+    const WATCHERS: usize = 20_000;
+    let Some(cgroup) = Cgroup::with_memory("watchers", 1 << 30) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    let create = |n: usize| json!({ "create_request": { "key": b64(n.to_string()) } }).to_string();
+    let mut http = server.http();
+    let requests: String = (0..WATCHERS).map(create).collect();
+    http.send("POST", "/v3/watch", requests.as_bytes()).expect("it is sent");
+    assert_eq!(http.head().expect("a response").0, 200);
+    let mut created = 0;
+    while created < WATCHERS {
+        let chunk = http.chunk().expect("connected").expect("more responses");
+        let text = String::from_utf8_lossy(&chunk);
+        assert!(!text.contains("cancel") && !text.contains("error"), "after {created}: {text}");
+        created += text.matches('\n').count();
+    }
 }
 
 #[test]
@@ -216,7 +329,7 @@ fn a_full_member_follows_its_limit_and_says_what_it_needs_to_start() {
 /// The leak is a file on a tmpfs, which counts towards a follower's cgroup and grows with every
 /// write. No part of the member accounts for it.
 #[test]
-fn a_leak_in_a_follower_stops_the_writes_before_it_is_killed() {
+fn a_leak_in_a_follower_reaches_its_backstop_and_stops_no_writes() {
     const VALUE_BYTES: usize = 256 << 10;
     let (Some(cgroup), Ok(leak)) =
         (Cgroup::with_memory("leak", MEMORY_BYTES), tempfile::NamedTempFile::new_in("/dev/shm"))
@@ -233,29 +346,30 @@ fn a_leak_in_a_follower_stops_the_writes_before_it_is_killed() {
 
     let put = json!({ "key": b64("key"), "value": b64("v".repeat(VALUE_BYTES)) });
     let read = json!({ "key": b64("key"), "keys_only": true });
-    let rejection = loop {
-        let (status, response) = cluster.call(leader, "/v3/kv/put", &put);
-        if status != 200 {
-            break response;
-        }
+    let used = |cgroup: &Cgroup| cgroup.used_bytes() * 100 / MEMORY_BYTES;
+    while !cluster.log(small).contains(BACKSTOP) {
+        assert_eq!(cluster.call(leader, "/v3/kv/put", &put).0, 200);
         // Only a write that the member has applied leaks.
-        cluster.call(small, "/v3/kv/range", &read);
-        let mut grow = Command::new("head");
-        grow.arg(format!("--bytes={}", 2 * VALUE_BYTES)).arg("/dev/zero");
-        grow.stdout(leak.as_file().try_clone().expect("a descriptor"));
-        cgroup.add(&mut grow);
-        assert!(grow.status().expect("it runs").success());
-    };
-    assert_eq!(rejection["message"], "etcdserver: mvcc: database space exceeded");
-    let alarms = cluster.call(leader, "/v3/maintenance/alarm", &json!({})).1;
-    assert_eq!(alarms["alarms"][0]["memberID"], cluster.id(small).to_string());
-    assert!(
-        cluster.status(small)["errors"].to_string().contains("the memory of this member is full")
-    );
-    assert_eq!(cluster.call(small, "/v3/kv/deleterange", &json!({ "key": b64("key") })).0, 200);
+        let applied = Http::connect(cluster.ports()[small]).call("/v3/kv/range", &read);
+        // The log line comes a moment after the backstop has closed the client.
+        if applied.is_ok() && used(&cgroup) < 93 {
+            let mut grow = Command::new("head");
+            grow.arg(format!("--bytes={}", 2 * VALUE_BYTES)).arg("/dev/zero");
+            grow.stdout(leak.as_file().try_clone().expect("a descriptor"));
+            cgroup.add(&mut grow);
+            assert!(grow.status().expect("it runs").success());
+        }
+    }
+    let small_put = json!({ "key": b64("key") });
+    for _ in 0..100 {
+        assert_eq!(cluster.call(leader, "/v3/kv/put", &small_put).0, 200);
+    }
+    assert!(cluster.call(leader, "/v3/maintenance/alarm", &json!({})).1["alarms"].is_null());
 
     drop(leak);
-    wait_until("puts resume", || cluster.call(small, "/v3/kv/put", &put).0 == 200);
+    wait_until("the shortage ends", || cluster.log(small).contains("memory is no longer short"));
+    cluster.wait_equal();
+    assert_eq!(cgroup.oom_kills(), 0);
 }
 
 #[test]
@@ -363,7 +477,7 @@ fn the_keys_of_a_lease_are_listed_only_if_they_fit_in_memory() {
     };
     let server = Server::start_with(|command| cgroup.add(command));
     assert_eq!(server.call("/v3/lease/grant", &json!({ "ID": 7, "TTL": 3600 })).0, 200);
-    put_long_keys(server.place.client, 7);
+    put_long_keys(server.place.client, 7, FULL_MB);
     let request = json!({ "ID": 7, "keys": true });
     for (_, response) in call_concurrently(&server, 4, "/v3/lease/timetolive", &request) {
         assert_eq!(response["message"], "etcdserver: response is too large");

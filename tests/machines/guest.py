@@ -210,11 +210,11 @@ class Process:
     Its output is appended to NAME.log on the host.
     """
 
-    def __init__(self, guest, name, command, uses_disk=True, memory_mib=256, memlock_kib=UNIT_MEMLOCK_KIB):
+    def __init__(self, guest, name, command, uses_disk=True, memory_mib=256, memlock_kib=UNIT_MEMLOCK_KIB, v2_limit="max"):
         self.guest, self.uses_disk = guest, uses_disk
         self.log = guest.directory / f"{name}.log"
         self.lines, self.exit_code = [], None
-        group, limit = (f"memory/{name}", "limit_in_bytes") if guest.machine.cgroup == 1 else (name, "max")
+        group, limit = (f"memory/{name}", "limit_in_bytes") if guest.machine.cgroup == 1 else (name, v2_limit)
         output = guest.shell(f"""echo $$; mkdir -p /sys/fs/cgroup/{group}; cd /sys/fs/cgroup/{group}
             echo {memory_mib}M > memory.{limit}; echo $$ > cgroup.procs; cd /tmp
             ulimit -n {UNIT_FILES}; ulimit -l {memlock_kib}; exec su cored -c {shlex.quote("exec " + command)}""")

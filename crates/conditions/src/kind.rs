@@ -143,7 +143,7 @@ kinds! {
     MemoryFull "memory_full" Impaired {
         set: "the memory of this member is full", cleared: "the memory has room again",
         next: "Delete keys and compact, or raise the memory limit.",
-        page: "disk.md#when-memory-is-short"
+        page: "disk.md#when-the-data-does-not-fit"
     }
     CheckpointsFail "checkpoints_fail" Impaired {
         set: "cannot create a checkpoint", cleared: "checkpoints succeed again",
@@ -222,7 +222,7 @@ kinds! {
     }
     MemoryShort "memory_short" Warning {
         set: "memory is short", cleared: "memory is no longer short",
-        next: "Compact, or raise the memory limit. Meanwhile writes are throttled, and backups may be canceled.",
+        next: "Raise the memory limit, or stop other processes that use it. Meanwhile this member closes its largest clients, and falls behind.",
         page: "disk.md#when-memory-is-short"
     }
     IndexNearlyFull "index_nearly_full" Warning {

@@ -40,6 +40,10 @@ pub use url::{Scheme, Url};
 /// detection.
 pub const ETCD_VERSION: &str = "3.7.3";
 
+/// The default lane count. It is the same on all members and never changes, so it cannot depend on
+/// the core count. It lets 32 cores write, and lanes without keys cost next to nothing.
+pub const LANES_DEFAULT: u16 = 32;
+
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The subdirectory of the data directory that holds a member's state, as in etcd.

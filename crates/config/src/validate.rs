@@ -118,13 +118,14 @@ pub(super) fn config(
     };
     let keepalive_timeout = values.duration("grpc-keepalive-timeout");
     within(values, "self-signed-cert-validity", 0, YEARS_MAX)?;
+    let lanes = within(values, "lanes", 0, LANES_MAX)?;
     let cores = match within(values, "cores", 0, CORES_MAX)? {
-        0 => (cpus as u64).clamp(1, CORES_MAX),
+        // A core without a lane could only serve connections.
+        0 => (cpus as u64).clamp(1, if lanes > 0 { lanes } else { crate::LANES_DEFAULT.into() }),
         cores => cores,
     };
     let checkpoint_wal_bytes =
         within(values, "checkpoint-wal-bytes", CHECKPOINT_WAL_BYTES_MIN, u64::MAX)?;
-    let lanes = within(values, "lanes", 0, LANES_MAX)?;
     let features = features(values);
     Ok(Config {
         name,

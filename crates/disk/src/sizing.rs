@@ -1,20 +1,14 @@
-//! How much memory a member needs for an index of a given size. Everything else that it uses is
-//! measured while it runs, but this must be known in advance.
+//! Checks whether a checkpoint's index fits in the memory of this process, before it is loaded.
 
 use std::sync::Arc;
 
+use cored_engine::memory::{MemoryPlan, memory_to_start};
 use cored_store::mvcc::checkpoint::{BlockRef, Contents, ValueSettings};
 
 use crate::Error;
 use crate::checkpoints::Checkpoints;
 use crate::data_dir::DataDirectory;
 use crate::file_system::OsFileSystem;
-
-/// What a member without data needs.
-const PROCESS_BYTES: u64 = 32 << 20;
-
-/// What a member keeps for the process, its clients and new writes, however small it is.
-const WORKING_BYTES: u64 = 48 << 20;
 
 /// An old version takes up to this much less in memory than in its block on disk. It takes least if
 /// its key is always written with the same value.
@@ -38,48 +32,21 @@ pub fn stored_index_bytes(data_dir: &DataDirectory) -> Result<u64, Error> {
     Ok(manifest.map_or(0, |it| index_bytes(&it.contents)))
 }
 
-/// The size of the index at which a member with this much memory is full.
-pub fn index_bytes_max(memory_bytes: u64) -> u64 {
-    (memory_bytes.saturating_sub(WORKING_BYTES) / 2).max(memory_bytes / 16)
-}
-
-/// The least memory with which a member is not full. The inverse of [`index_bytes_max`].
+/// The least memory with which a member is not full.
 pub fn memory_to_write(index_bytes: u64) -> u64 {
-    (WORKING_BYTES + 2 * index_bytes).min(16 * index_bytes)
+    MemoryPlan::limit_for(index_bytes + 1)
 }
 
-/// The least memory with which a member can load this index and create checkpoints.
-pub fn memory_to_start(index_bytes: u64) -> u64 {
-    PROCESS_BYTES + index_bytes + index_bytes / 8
+/// Fails with [`Error::IndexMemory`] unless this process can start with the index.
+pub fn require_to_start(index_bytes: u64) -> Result<(), Error> {
+    require(index_bytes, memory_to_start(index_bytes, 0))
 }
 
 /// Fails with [`Error::IndexMemory`] unless this process has `needed` bytes.
-pub fn require(index_bytes: u64, needed: u64) -> Result<(), Error> {
+pub(crate) fn require(index_bytes: u64, needed: u64) -> Result<(), Error> {
     let limit = cored_os::memory_bytes();
     if needed <= limit {
         return Ok(());
     }
     Err(Error::IndexMemory { limit, needed: memory_to_write(index_bytes).max(needed) })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_memory_that_is_asked_for_suffices() {
-        for index_bytes in (1..2000).map(|n| n * 333_333) {
-            let memory_bytes = memory_to_write(index_bytes);
-            assert!(index_bytes_max(memory_bytes) >= index_bytes, "{index_bytes}");
-            assert!(index_bytes_max(memory_bytes - 100) < index_bytes, "{index_bytes}");
-        }
-    }
-
-    /// Writes that were accepted before the member was full can take the index beyond its limit.
-    #[test]
-    fn a_full_member_can_start() {
-        for memory_bytes in (64..2000).map(|mib| mib << 20) {
-            assert!(memory_to_start(index_bytes_max(memory_bytes) * 3 / 2) <= memory_bytes);
-        }
-    }
 }

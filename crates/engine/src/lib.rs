@@ -16,7 +16,7 @@
 //! request            requests, replies and errors       replay   merges lanes in position order
 //! control_state      leases, users, alarms, range map   codec    encodes messages between members
 //! checkpoint_format  manifests and snapshots            engine   the protocols built on these
-//! timeouts           how long members wait for others
+//! timeouts           how long members wait for others   memory   the plan of the budgets
 //! ```
 #![forbid(unsafe_code)]
 
@@ -24,6 +24,7 @@ pub mod checkpoint_format;
 pub mod codec;
 pub mod control_state;
 pub mod lane;
+pub mod memory;
 pub mod order;
 pub mod replay;
 pub mod request;
@@ -34,3 +35,4 @@ pub mod timeouts;
 mod engine;
 
 pub use engine::*;
+pub use memory::Memory;

@@ -22,7 +22,8 @@ pub(super) enum Body {
 }
 
 /// Reserves memory for a small response, such as an error, until the client has received it. A
-/// response that already has a reservation is left alone.
+/// response that already has a reservation is left alone. It needs no quorum, so it does not wait for
+/// the writes from its address.
 pub(super) async fn with_reservation(
     mut response: Response<Body>,
     memory: &Account,
@@ -30,7 +31,7 @@ pub(super) async fn with_reservation(
     if let Body::Whole(bytes, held) = response.body_mut()
         && held.is_none()
     {
-        *held = memory.reserve(bytes.len()).await.start_sending(bytes.len());
+        *held = memory.reserve_for(true, bytes.len()).await.start_sending(bytes.len());
     }
     response
 }

@@ -3,6 +3,7 @@
 use std::io;
 
 use super::ConnectionInfo;
+use super::eviction::Cause;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
@@ -10,10 +11,8 @@ pub(super) enum CloseReason {
     Shutdown,
     #[error("the client receives responses too slowly")]
     Stalled,
-    #[error("its buffers exceed its share of memory")]
-    Buffers,
-    #[error("the member is short of memory, and this client holds the most")]
-    Pressure,
+    #[error(transparent)]
+    Evicted(Cause),
     #[error("keepalive ping timed out")]
     PingTimeout,
     #[error("HTTP/1.1 protocol error or client disconnect")]
@@ -32,7 +31,7 @@ impl CloseReason {
         use CloseReason::*;
         let remote_addr = origin.client.map(|client| client.to_string());
         match self {
-            Stalled | Buffers | Pressure | PingTimeout | Http2(_) => {
+            Stalled | Evicted(_) | PingTimeout | Http2(_) => {
                 let held_bytes = origin.footprint.bytes();
                 tracing::warn!(remote_addr, held_bytes, reason = %self, "closing a connection");
             }

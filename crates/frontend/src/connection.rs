@@ -17,19 +17,21 @@ use hyper::server::conn::http1;
 use hyper::service::{HttpService, service_fn};
 
 use super::body::Body;
-use super::clock::Sleep;
+use super::clock::{Alarm, Sleep};
 use super::close_reason::CloseReason;
 use super::connection_limit::Admission;
-use super::footprint::{Footprint, HEAD_BYTES_MAX, HYPER_BYTES};
+use super::footprint::{Footprint, HEAD_BYTES_MAX};
 use super::http2::{MovedConnection, Outcome};
 use super::listen::Connection;
 use super::listener::Protocols;
-use super::pressure::Verdict;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Owner, Socket, SocketParts};
 use super::{ConnectionInfo, Front, Service, http2, route, websocket};
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The kernel does not report that a send queue has drained, so a long one is measured this often.
+const SEND_QUEUE_INTERVAL: Duration = Duration::from_millis(500);
 
 impl<C> Owner for Front<C> {
     fn buffers(&self) -> &Buffers {
@@ -74,26 +76,53 @@ pub(super) async fn serve<C: Service>(
     let registration = front.registry.register(&origin.footprint);
     let destination = {
         let mut served = pin!(serve_socket(&front, &origin, &socket, resumed, &mut ticket));
+        let mut send_queue = SendQueue { alarm: Alarm::default(), due: Instant::now() };
         poll_fn(|cx| {
-            let verdict = registration.verdict(cx);
-            if verdict == Verdict::Close {
-                CloseReason::Pressure.log(&origin);
+            if let Some(cause) = registration.verdict(cx) {
+                CloseReason::Evicted(cause).log(&origin);
                 socket.abort();
                 return Poll::Ready(None);
             }
             if registration.defers() {
                 return Poll::Pending;
             }
-            let was_paused = socket.set_paused(verdict == Verdict::Pause);
-            if verdict == Verdict::Pause && !was_paused {
-                log_pause(&origin);
+            let polled = served.as_mut().poll(cx);
+            if socket.has_sent_much() || origin.footprint.kernel_bytes() > 0 {
+                send_queue.measure(&front, &socket, &origin.footprint, cx);
             }
-            served.as_mut().poll(cx)
+            polled
         })
         .await
     };
     if let Some(Destination { core, http2 }) = destination {
         hand_over(&front, core, socket, admission, offer, http2);
+    }
+}
+
+/// Charges what the kernel holds of a connection's output.
+struct SendQueue {
+    alarm: Alarm,
+    /// When a queue that was long is measured again.
+    due: Instant,
+}
+
+impl SendQueue {
+    #[cold]
+    fn measure<C>(
+        &mut self,
+        front: &Front<C>,
+        socket: &Socket<Front<C>>,
+        footprint: &Footprint,
+        cx: &mut Context<'_>,
+    ) {
+        let now = Instant::now();
+        if socket.has_sent_much() || now >= self.due {
+            footprint.report_kernel(socket.measure_send_queue());
+            self.due = now + SEND_QUEUE_INTERVAL;
+        }
+        if footprint.kernel_bytes() > 0 {
+            self.alarm.set(&front.clock, self.due, now, cx);
+        }
     }
 }
 
@@ -134,8 +163,8 @@ async fn serve_socket<C: Service>(
         || matches!(served, Err(CloseReason::Http2(_) | CloseReason::NoGrpc));
     if let Err(reason) = served {
         reason.log(origin);
-        if let CloseReason::Buffers = reason {
-            // No charge covers the output.
+        if let CloseReason::Stalled = reason {
+            // The kernel would keep the output for minutes, and no charge would cover it.
             socket.abort();
             return None;
         }
@@ -147,15 +176,6 @@ async fn serve_socket<C: Service>(
     })
     .await;
     None
-}
-
-fn log_pause(origin: &ConnectionInfo) {
-    tracing::warn!(
-        remote_addr = origin.client.map(|client| client.to_string()),
-        held_bytes = origin.footprint.bytes(),
-        reason = %CloseReason::Pressure,
-        "pausing a connection"
-    );
 }
 
 /// Passes a connection to another core.
@@ -260,8 +280,6 @@ where
         }
         socket.reset_read_budget();
         let polled = connection.as_mut().poll(cx).map_err(CloseReason::Http1);
-        // The output is small enough for the limit on connections.
-        footprint.charge_buffers(socket.input_bytes().saturating_sub(HYPER_BYTES))?;
         let sent = socket.poll_send(cx);
         footprint.report(1, socket.buffer_bytes());
         match sent {

@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes};
 use cored_api::Caller;
 use cored_api::handover::Handover;
 use cored_api::shares::Charge;
-use cored_api::shares::request_memory::PartialRequest;
+use cored_api::shares::request_memory::{PartialRequest, UNCHARGED_BYTES};
 use cored_api::status::{Code, Status};
 use cored_http2::Head;
 use cored_proto::Method;
@@ -316,7 +316,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
     pub async fn next(&mut self, len_max: usize) -> Result<Option<Bytes>, Status> {
         self.len_max = len_max;
         loop {
-            if let Some((is_compressed, message)) = self.take()? {
+            if let Some((is_compressed, message)) = self.take().await? {
                 self.keep_chunk()?;
                 if !is_compressed {
                     return Ok(Some(message));
@@ -324,7 +324,6 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
                 let inflated = gzip::inflate(message, self.len_max, &mut self.partial.held);
                 return Box::pin(inflated).await.map(Some);
             }
-            self.fill(self.partial.bytes.len() + self.chunk.len())?;
             self.keep_chunk()?;
             let broken = Status::fixed(Code::Canceled, "context canceled");
             let is_between_messages = self.partial.bytes.is_empty();
@@ -362,15 +361,18 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
         Ok(())
     }
 
-    /// Returns `(is_compressed, message)` if the next message has fully arrived.
-    fn take(&mut self) -> Result<Option<(bool, Bytes)>, Status> {
-        if self.partial.bytes.is_empty() {
-            let Some(&head) = self.chunk.first_chunk::<FRAME_HEAD_BYTES>() else {
-                return Ok(None);
-            };
-            let len = self.check(head)?;
-            if self.chunk.len() < FRAME_HEAD_BYTES + len {
-                return Ok(None);
+    /// Returns `(is_compressed, message)` if the next message has fully arrived, and otherwise consumes
+    /// the chunk. Waits until there is memory for the whole message.
+    async fn take(&mut self) -> Result<Option<(bool, Bytes)>, Status> {
+        if self.partial.bytes.is_empty()
+            && let Some(&head) = self.chunk.first_chunk::<FRAME_HEAD_BYTES>()
+            && let len = self.check(head)?
+            && self.chunk.len() >= FRAME_HEAD_BYTES + len
+        {
+            if len > UNCHARGED_BYTES {
+                self.keep_chunk()?;
+                self.partial.held.reserve(len, 0).await?;
+                self.partial.held.release();
             }
             self.chunk.advance(FRAME_HEAD_BYTES);
             let mut message = self.chunk.split_to(len);
@@ -379,13 +381,13 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
             }
             return Ok(Some((head[0] == 1, message)));
         }
-        self.fill(FRAME_HEAD_BYTES)?;
+        self.fill(FRAME_HEAD_BYTES).await?;
         let Some(head) = self.partial.bytes.first_chunk::<FRAME_HEAD_BYTES>() else {
             return Ok(None);
         };
         let is_compressed = head[0] == 1;
         let whole = FRAME_HEAD_BYTES + self.check(*head)?;
-        self.fill(whole)?;
+        self.fill(whole).await?;
         if self.partial.bytes.len() < whole {
             return Ok(None);
         }
@@ -414,8 +416,15 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
     }
 
     /// Moves bytes from `chunk` to `partial` until `partial` has `len` bytes or `chunk` is empty.
-    fn fill(&mut self, len: usize) -> Result<(), Status> {
+    async fn fill(&mut self, len: usize) -> Result<(), Status> {
         let count = len.saturating_sub(self.partial.bytes.len()).min(self.chunk.len());
-        self.partial.append(&self.chunk.split_to(count), len)
+        if count == 0 {
+            return Ok(());
+        }
+        if len > self.partial.bytes.capacity() {
+            self.keep_chunk()?;
+            Box::pin(self.partial.reserve(len, 0)).await?;
+        }
+        self.partial.extend(&self.chunk.split_to(count))
     }
 }

@@ -56,13 +56,16 @@ pub(super) async fn inflate(
 ) -> Result<Bytes, Status> {
     let mut decoder = GzDecoder::new(Vec::new());
     let mut slice_start = Instant::now();
-    held.add(DECODER_BYTES + message.len())?;
+    held.reserve(DECODER_BYTES + message.len(), message.len()).await?;
     for step in message.chunks(STEP_BYTES.min(1 + len_max / 128)) {
         let before = decoder.get_ref().capacity();
         if decoder.write_all(step).is_err() {
             return Err(corrupt(decoder.header().is_some()));
         }
-        held.add(decoder.get_ref().capacity() - before)?;
+        if decoder.get_ref().capacity() > before {
+            let bytes = DECODER_BYTES + message.len() + decoder.get_ref().capacity();
+            held.reserve(bytes, bytes).await?;
+        }
         if decoder.get_ref().len() > len_max {
             return Err(too_large(len_max));
         }

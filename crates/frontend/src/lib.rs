@@ -13,7 +13,7 @@
 //! listen            accepts connections              placement   picks their cores
 //! connection_limit  limits the number of connections footprint   the memory of one
 //! connection        protocol detection, HTTP/1.1     http2       HTTP/2
-//! pressure          pauses or closes those that hold the most memory
+//! eviction          closes those that hold the most memory
 //! socket            a buffered socket                clock       timers
 //! route             picks gRPC, gateway or endpoint  access      allowed hosts and origins
 //! grpc              frames, metadata and status      deadline    call timeouts
@@ -37,6 +37,7 @@ mod connection_limit;
 mod cross_site;
 mod deadline;
 mod endpoints;
+mod eviction;
 mod footprint;
 mod frames;
 pub mod grpc;
@@ -46,7 +47,6 @@ mod json;
 mod listen;
 mod listener;
 mod placement;
-mod pressure;
 mod raw;
 mod receiving;
 mod relay;
@@ -81,9 +81,10 @@ use cored_proto::Method;
 use cored_proto::call::ClusterIdentity;
 
 pub use access::Access;
+pub use eviction::{Cause, ClientMemory, Relief};
+pub use footprint::{CONNECTION_BYTES, STREAM_BYTES};
 pub use listen::{Acceptor, Connection, Incoming};
 pub use listener::{Listener, Protocols, Security};
-pub use pressure::{ClientMemory, Relief};
 pub use startup::StartupServer;
 
 /// Limits on connections, requests and responses.
@@ -94,12 +95,16 @@ pub struct FrontLimits {
     /// Open streams per connection (`--max-concurrent-streams`), or `u32::MAX` for no limit. It is
     /// advertised to clients, which wait rather than exceed it.
     pub streams_max: u32,
-    /// Open streams across all connections. No connection may have more than remain available to
-    /// all others; its further calls fail.
+    /// Open streams across all connections. No connection may have more than twice what remains
+    /// available to all others; its further calls fail.
     pub all_streams_max: usize,
-    /// The bytes that the connections of a core share.
+    /// The bytes that the connections of the member share.
     pub pools: Pools<usize>,
-    /// While the pool of requests is full, one that has stalled this long may be rejected to make room.
+    /// How much of a request an HTTP/2 client may send before there is memory for all of it.
+    pub first_window_bytes: u32,
+    /// The kernel's receive buffer of each connection. `None` lets it grow to several MiB.
+    pub receive_buffer_bytes: Option<usize>,
+    /// While a request waits for memory, one that has stalled this long is rejected to make room.
     pub partial_pause_max: Duration,
     /// How long a client may take to receive each quarter of a response while other connections
     /// wait for memory. A slower client is disconnected. The limit is a sixth of this if a waiting
@@ -129,7 +134,9 @@ impl Default for FrontLimits {
             connections_max: 20_000,
             streams_max: u32::MAX,
             all_streams_max: 100_000,
-            pools: Pools { responses: 64 << 20, requests: 256 << 20, buffers: 256 << 20 },
+            pools: Pools { responses: 64 << 20, requests: 256 << 20, connections: 256 << 20 },
+            first_window_bytes: 128 << 10,
+            receive_buffer_bytes: None,
             partial_pause_max: Duration::from_secs(5),
             response_timeout: Duration::from_secs(30),
             keepalive_interval: Duration::from_secs(2 * 3600),
@@ -243,7 +250,7 @@ struct Front<C> {
     responses: Memory,
     streams: http2::Streams,
     incoming: Incoming,
-    registry: Rc<pressure::Registry>,
+    registry: Rc<eviction::Registry>,
     heads: grpc::Heads,
     inbox: RefCell<cored_http2::Inbox>,
     /// When a socket was last read. Serves as the arrival time of the requests in that read.
@@ -269,11 +276,11 @@ struct ConnectionInfo {
 /// connections.
 pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>) {
     let grace = config.limits.grace;
-    let shares = Shares::new(Arc::clone(&incoming.shares), config.limits.pools);
+    let shares = Shares::new(Arc::clone(&incoming.shares));
     let FrontLimits { response_timeout, partial_pause_max, .. } = config.limits;
     let responses = Memory::new(Rc::clone(&shares), response_timeout, partial_pause_max);
     let streams = http2::Streams::new(config.limits.all_streams_max, Arc::clone(&incoming.streams));
-    let registry = Rc::new(pressure::Registry::new(incoming.client_memory()));
+    let registry = Rc::new(eviction::Registry::new(incoming.client_memory()));
     let front = Rc::new(Front {
         config,
         calls,
@@ -294,6 +301,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     runtime::spawn(async move { clock.run().await });
     runtime::spawn(async move { shares.run(runtime::pause).await });
     runtime::spawn(async move { registry.run().await });
+    runtime::spawn(serve_memory(Rc::clone(&front)));
     while let Some(connection) = front.incoming.next().await {
         let memory = front.responses.account(listen::remote_address(&connection.socket.stream));
         spawn(&memory.clone(), connection::serve(Rc::clone(&front), connection, memory));
@@ -307,6 +315,19 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     .await;
     front.stop.advance(shutdown::Stage::Closing);
     poll_fn(|cx| front.stop.poll_empty(cx)).await;
+}
+
+/// Serves the requests that wait for memory, forever.
+async fn serve_memory<C>(front: Rc<Front<C>>) {
+    let mut alarm = clock::Alarm::default();
+    poll_fn(|cx| {
+        if let Some(interval) = front.responses.serve(cx.waker()) {
+            let now = Instant::now();
+            alarm.set(&front.clock, now + interval.max(clock::TICK), now, cx);
+        }
+        std::task::Poll::Pending
+    })
+    .await
 }
 
 /// Maps each path of the JSON gateway to its method. All use POST.

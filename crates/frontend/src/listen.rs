@@ -15,16 +15,17 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use atomic_waker::AtomicWaker;
+use cored_api::shares::{Budget, MemberShares};
 use cored_net::fair_queue::{ClientAddress, ConnectionRate};
 use cored_net::tls::{self, Handshakes, Priority};
 
 use super::FrontLimits;
 use super::connection_limit::{Admission, ConnectionTracker};
+use super::eviction::ClientMemory;
 use super::http2::MovedConnection;
 use super::listener::{Listener, Protocols, Security};
 use super::placement::Placement;
-use super::pressure::ClientMemory;
-use super::socket::SocketParts;
+use super::socket::{SocketParts, UNSENT_BYTES_MAX};
 
 /// When the process runs out of descriptors or memory, `accept` is retried after this delay, or as
 /// soon as a connection closes.
@@ -45,6 +46,8 @@ struct Shared {
     open: Arc<ConnectionTracker>,
     /// Connection rates by address, used to prioritize TLS handshakes.
     visits: Mutex<ConnectionRate>,
+    /// See [`FrontLimits::receive_buffer_bytes`].
+    receive_buffer_bytes: Option<usize>,
 }
 
 /// Passes connections from other threads to one core. `connections_max` bounds the queue.
@@ -79,9 +82,10 @@ impl Acceptor {
             placement: Placement::new(cores, keys),
             open: ConnectionTracker::new(limits.connections_max),
             visits: Mutex::default(),
+            receive_buffer_bytes: limits.receive_buffer_bytes,
         });
         let streams = Arc::default();
-        let shares = Arc::default();
+        let shares = MemberShares::new(limits.pools, cores);
         let incoming = |(core, memory)| Incoming {
             core,
             memory,
@@ -168,6 +172,7 @@ impl Shared {
         let core = self.placement.for_new(Instant::now());
         let address = ClientAddress::from(stream.peer_addr().ok());
         let Some(admission) = self.open.admit(address, &self.placement.open[core]) else { return };
+        self.limit_kernel_buffers(&stream);
         let shared = Arc::clone(self);
         let offer = listener.offer;
         let hand_off = move |stream, session| {
@@ -187,6 +192,19 @@ impl Shared {
         drop(visits);
         let priority = if is_too_frequent { Priority::Low } else { Priority::Normal };
         handshakes.expect("there is TLS").accept(stream, priority, or_plain, Box::new(done));
+    }
+
+    /// A cgroup is charged for its sockets, each of which could otherwise take several MiB.
+    fn limit_kernel_buffers(&self, stream: &TcpStream) {
+        let socket = socket2::SockRef::from(stream);
+        // Unix sockets and gVisor lack this option. Their send queues are still measured.
+        let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX as u32);
+        if let Some(bytes) = self.receive_buffer_bytes
+            // The kernel doubles the value.
+            && let Err(error) = socket.set_recv_buffer_size(bytes / 2)
+        {
+            tracing::warn!(%error, "cannot limit the receive buffer of a connection");
+        }
     }
 
     fn handle_accept_error(&self, error: &io::Error) {
@@ -230,7 +248,7 @@ pub struct Incoming {
     memory: ClientMemory,
     /// Open streams across all cores.
     pub(super) streams: Arc<AtomicUsize>,
-    pub(super) shares: Arc<cored_api::shares::MemberShares>,
+    pub(super) shares: Arc<MemberShares>,
 }
 
 impl Incoming {
@@ -274,9 +292,15 @@ impl Incoming {
         Box::new(move |load| shared.placement.report_engine(core, load, Instant::now()))
     }
 
-    /// Returns the handle that pauses or closes this core's connections when memory is short.
+    /// Returns the handle that closes this core's largest connections.
     pub fn client_memory(&self) -> ClientMemory {
         self.memory.clone()
+    }
+
+    /// The member's budget for connections. Its holder must enforce it, with
+    /// [`Incoming::client_memory`].
+    pub fn connections_budget(&self) -> Budget {
+        self.shares.budgets.connections.clone()
     }
 
     /// Returns the next connection, or `None` once the acceptor has stopped.

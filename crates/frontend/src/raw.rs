@@ -265,7 +265,7 @@ async fn whole(
     let mut buffer = RequestBuffer::new(origin.memory.partial_request());
     while let Some(chunk) = receiving::next_chunk(body, &buffer.held, UNEXPECTED_EOF).await? {
         grpc::check_size(buffer.bytes.len() + chunk.len(), bytes_max)?;
-        buffer.append(&chunk, bytes_max)?;
+        buffer.append(&chunk, body, bytes_max).await?;
     }
     Ok(buffer.take().freeze())
 }

@@ -2,7 +2,7 @@
 //! task flushes the output at the end of each poll, so responses that are ready together need one
 //! system call and few TLS records.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd as _, AsRawFd as _, RawFd};
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use cored_net::runtime::Stream;
+use cored_net::tcp;
 use cored_net::tls::Session;
 use hyper::rt::{ReadBufCursor, Write as _};
 
@@ -32,10 +33,11 @@ const READ_MAX: usize = 64 << 10;
 /// idle connection would keep it.
 const HYPER_READ_MAX: usize = (16 << 10) - 1;
 
-/// Maximum empty output buffers kept for reuse.
-const SPARE_MAX: usize = 64;
+/// The kernel accepts more output only while it has less than this unsent (`TCP_NOTSENT_LOWAT`). A
+/// send queue up to this size is not charged.
+pub(super) const UNSENT_BYTES_MAX: usize = 16 << 10;
 
-/// Larger output buffers are not reused.
+/// The total capacity of the empty output buffers that a core keeps for reuse.
 const SPARE_BYTES_MAX: usize = 256 << 10;
 
 /// Smaller output buffers are not trimmed.
@@ -46,24 +48,33 @@ const TRIMMED_BYTES_MIN: usize = 4 << 10;
 pub(super) struct Buffers {
     read: RefCell<Box<[u8]>>,
     spare: RefCell<Vec<Vec<u8>>>,
+    /// Their total capacity.
+    spare_bytes: Cell<usize>,
 }
 
 impl Default for Buffers {
     fn default() -> Self {
-        Buffers { read: RefCell::new(vec![0; READ_MAX].into()), spare: RefCell::default() }
+        Buffers {
+            read: RefCell::new(vec![0; READ_MAX].into()),
+            spare: RefCell::default(),
+            spare_bytes: Cell::new(0),
+        }
     }
 }
 
 impl Buffers {
     pub(super) fn take(&self) -> Vec<u8> {
-        self.spare.borrow_mut().pop().unwrap_or_default()
+        let buffer = self.spare.borrow_mut().pop().unwrap_or_default();
+        self.spare_bytes.update(|bytes| bytes - buffer.capacity());
+        buffer
     }
 
     pub(super) fn give(&self, mut buffer: Vec<u8>) {
-        let mut spare = self.spare.borrow_mut();
-        if spare.len() < SPARE_MAX && (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) {
+        let spare_bytes = self.spare_bytes.get() + buffer.capacity();
+        if buffer.capacity() > 0 && spare_bytes <= SPARE_BYTES_MAX {
             buffer.clear();
-            spare.push(buffer);
+            self.spare.borrow_mut().push(buffer);
+            self.spare_bytes.set(spare_bytes);
         }
     }
 
@@ -106,8 +117,8 @@ struct State {
     read: usize,
     /// The most room that hyper has offered for a read. Its buffer keeps that capacity.
     offered_bytes: usize,
-    /// Nothing is read from the stream while this is set.
-    is_paused: bool,
+    /// Bytes written since the send queue was last measured.
+    unmeasured_bytes: usize,
     closed: bool,
 }
 
@@ -160,7 +171,7 @@ impl<O: Owner> Socket<O> {
             sent: 0,
             read: 0,
             offered_bytes: 0,
-            is_paused: false,
+            unmeasured_bytes: 0,
             closed: false,
         };
         Ok(Socket { owner, state: Rc::new(RefCell::new(state)) })
@@ -201,9 +212,18 @@ impl<O: Owner> Socket<O> {
         }
     }
 
-    /// Stops or resumes reading, and returns the previous setting. It wakes nobody.
-    pub(super) fn set_paused(&self, is_paused: bool) -> bool {
-        std::mem::replace(&mut self.state.borrow_mut().is_paused, is_paused)
+    /// Whether the send queue may have grown enough to be measured again.
+    #[inline]
+    pub(super) fn has_sent_much(&self) -> bool {
+        self.state.borrow().unmeasured_bytes > UNSENT_BYTES_MAX
+    }
+
+    /// The output that the kernel holds, or 0 if that is little or unknown.
+    pub(super) fn measure_send_queue(&self) -> usize {
+        let mut state = self.state.borrow_mut();
+        state.unmeasured_bytes = 0;
+        let bytes = tcp::unacknowledged_bytes(&state.stream).unwrap_or(0);
+        if bytes > UNSENT_BYTES_MAX { bytes } else { 0 }
     }
 
     /// Makes the kernel discard the unsent output when the socket is dropped.
@@ -296,11 +316,6 @@ impl<O: Owner> Socket<O> {
         state.input_bytes() + state.unsealed.capacity() + state.out.capacity()
     }
 
-    /// The part of [`Socket::buffer_bytes`] that is for input.
-    pub(super) fn input_bytes(&self) -> usize {
-        self.state.borrow().input_bytes()
-    }
-
     pub(super) fn output_bytes(&self) -> usize {
         self.state.borrow().buffered_bytes()
     }
@@ -317,6 +332,7 @@ impl State {
                 };
                 owner.sent(count);
                 self.sent += count;
+                self.unmeasured_bytes += count;
             }
             if self.sent > 0 {
                 self.sent = 0;
@@ -368,9 +384,6 @@ impl State {
         owner: &impl Owner,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        if self.is_paused {
-            return Poll::Pending;
-        }
         if self.read >= READ_MAX {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -449,6 +462,7 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
         if state.out.is_empty() && bytes.len() >= DIRECT_MIN && state.session.is_none() {
             let count = ready!(state.stream.poll_write(cx, bytes))?;
             self.owner.sent(count);
+            state.unmeasured_bytes += count;
             return Poll::Ready(Ok(count));
         }
         let count = bytes.len().min(BUFFERED_MAX - state.buffered_bytes());

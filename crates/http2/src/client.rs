@@ -94,6 +94,7 @@ impl Channel {
         let connection = Connection::client(PeerLimits {
             streams_max: 0,
             head_bytes_max: 64 << 10,
+            first_stream_bytes_max: window_bytes,
             stream_bytes_max: window_bytes,
             // Calls that are not being read must never block the others.
             connection_bytes_max: (1 << 31) - 1,

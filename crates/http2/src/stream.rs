@@ -45,6 +45,21 @@ impl Credit {
         self.used <= self.window
     }
 
+    pub(crate) fn window(&self) -> u32 {
+        self.window
+    }
+
+    /// The received bytes that were not returned to the peer's window.
+    pub(crate) fn used(&self) -> usize {
+        self.used as usize
+    }
+
+    /// Returns everything received, and enlarges the window. Returns the WINDOW_UPDATE increment.
+    pub(crate) fn widen(&mut self, window: u32) -> u32 {
+        let before = std::mem::replace(self, Credit::new(window));
+        before.used + (window - before.window)
+    }
+
     /// Records that bytes were read. Returns the WINDOW_UPDATE increment to send, or 0.
     pub(crate) fn read(&mut self, count: usize) -> u32 {
         self.read += count as u32;

@@ -53,6 +53,8 @@ pub struct Facts {
     pub certificates: Vec<(String, i64)>,
     pub conditions: Vec<ConditionState>,
     pub storage: StorageUse,
+    /// Each consumer in the plan of the memory, with its bytes.
+    pub memory_budgets: Vec<(&'static str, u64)>,
     pub process: Process,
 }
 
@@ -60,6 +62,8 @@ pub struct Facts {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StorageUse {
     pub index_bytes: u64,
+    /// The index, leases, users and limits, and the budget for them.
+    pub stored_bytes: u64,
     pub index_bytes_max: u64,
     /// Includes `garbage_bytes`.
     pub segment_bytes: u64,

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::fd::{AsFd, AsRawFd as _, RawFd};
 use std::time::{Duration, Instant};
 
 /// A connection's retransmissions.
@@ -17,10 +17,10 @@ pub struct Retransmissions {
 }
 
 /// The bytes written to `socket` that its peer has not acknowledged, whether or not they were sent.
-pub fn unacknowledged_bytes(socket: &TcpStream) -> io::Result<usize> {
+pub fn unacknowledged_bytes(socket: &impl AsFd) -> io::Result<usize> {
     let mut bytes: libc::c_int = 0;
     // SAFETY: the descriptor is open, and this request writes one `int`.
-    match unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) } {
+    match unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) } {
         0 => Ok(bytes as usize),
         _ => Err(io::Error::last_os_error()),
     }

@@ -15,6 +15,8 @@ const FOREIGN_BYTES_MAX: u64 = 256 << 20;
 /// One measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryUse {
+    /// The machine's memory, or the lowest limit of the process's cgroups if that is less.
+    pub configured_bytes: u64,
     /// The value of `used_bytes` at which the process is killed. Never 0.
     pub limit_bytes: u64,
     /// Includes the allocator's free blocks, the kernel's memory, and files on a tmpfs.
@@ -24,7 +26,8 @@ pub struct MemoryUse {
 /// The file names and keys of one version of cgroups.
 #[derive(Debug)]
 struct Version {
-    limit: &'static str,
+    /// The lowest counts. At `memory.high` the kernel does not kill a process, but stalls it.
+    limits: &'static [&'static str],
     usage: &'static str,
     /// The keys in `memory.stat` of what the kernel can reclaim, and of the files on a tmpfs.
     reclaimable: &'static [&'static str],
@@ -32,14 +35,14 @@ struct Version {
 }
 
 const V1: Version = Version {
-    limit: "memory.limit_in_bytes",
+    limits: &["memory.limit_in_bytes"],
     usage: "memory.usage_in_bytes",
     reclaimable: &["total_active_file", "total_inactive_file"],
     tmpfs: "total_shmem",
 };
 
 const V2: Version = Version {
-    limit: "memory.max",
+    limits: &["memory.max", "memory.high"],
     usage: "memory.current",
     reclaimable: &["active_file", "inactive_file", "slab_reclaimable"],
     tmpfs: "shmem",
@@ -69,7 +72,7 @@ impl MemoryMeter {
         let mut groups = Vec::new();
         for (directory, is_version_2) in cgroups::directories("memory", read) {
             let version = if is_version_2 { &V2 } else { &V1 };
-            if read(&directory.join(version.limit)).is_some() {
+            if read(&directory.join(version.limits[0])).is_some() {
                 groups.push((directory, version));
             }
         }
@@ -77,16 +80,16 @@ impl MemoryMeter {
     }
 
     /// The limit of a cgroup, unless it is no lower than the machine's memory.
-    fn group_limit_bytes(&self, text: Option<String>) -> Option<u64> {
+    fn group_limit_bytes(&self, path: &Path, version: &Version, read: Read<'_>) -> Option<u64> {
         // "max" does not parse.
-        let limit_bytes = text?.trim().parse().ok()?;
-        (limit_bytes < self.machine_bytes).then_some(limit_bytes)
+        let limit_bytes = |name: &&str| read(&path.join(name))?.trim().parse::<u64>().ok();
+        version.limits.iter().filter_map(limit_bytes).min().filter(|it| *it < self.machine_bytes)
     }
 
     fn lowest_limit_bytes(&self, read: Read<'_>) -> u64 {
-        let texts = self.groups.iter().map(|(path, version)| read(&path.join(version.limit)));
-        let limits = texts.filter_map(|text| self.group_limit_bytes(text));
-        limits.min().unwrap_or(self.machine_bytes)
+        let limit_bytes =
+            |(path, version): &(PathBuf, _)| self.group_limit_bytes(path, *version, read);
+        self.groups.iter().filter_map(limit_bytes).min().unwrap_or(self.machine_bytes)
     }
 
     fn measure_with(&self, read: Read<'_>) -> MemoryUse {
@@ -99,7 +102,7 @@ impl MemoryMeter {
             free_bytes = free_bytes.min(available_kib << 10);
         }
         for (depth, (path, version)) in self.groups.iter().enumerate() {
-            let Some(limit_bytes) = self.group_limit_bytes(read(&path.join(version.limit))) else {
+            let Some(limit_bytes) = self.group_limit_bytes(path, version, read) else {
                 continue;
             };
             let stat = read(&path.join("memory.stat")).unwrap_or_default();
@@ -116,7 +119,8 @@ impl MemoryMeter {
             lowest_bytes = lowest_bytes.min(limit_bytes);
         }
         let limit_bytes = lowest_bytes.min(own_bytes + free_bytes + FOREIGN_BYTES_MAX).max(1);
-        MemoryUse { limit_bytes, used_bytes: limit_bytes.saturating_sub(free_bytes) }
+        let used_bytes = limit_bytes.saturating_sub(free_bytes);
+        MemoryUse { configured_bytes: lowest_bytes, limit_bytes, used_bytes }
     }
 }
 
@@ -190,6 +194,16 @@ mod tests {
             ("/sys/fs/cgroup/a/memory.current", mib(4000)),
         ];
         assert_eq!(measure("0::/a/b\n", 4096, &files), (40 + 96 + 256, 40 + 256));
+    }
+
+    #[test]
+    fn memory_high_is_a_limit() {
+        let files = [
+            ("/sys/fs/cgroup/a/memory.max", mib(1024)),
+            ("/sys/fs/cgroup/a/memory.high", mib(256)),
+            ("/sys/fs/cgroup/a/memory.current", mib(100)),
+        ];
+        assert_eq!(measure("0::/a\n", 4096, &files), (256, 100));
     }
 
     #[test]

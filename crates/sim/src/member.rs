@@ -12,7 +12,7 @@ use cored_engine::lane::LogRecord;
 use cored_engine::order::Order;
 use cored_engine::request::{Request, RequestId};
 use cored_engine::{
-    CoreMessage, Effect, Effects, Engine, EngineSettings, Input, Memory, Pressure, ValueReadId,
+    CoreMessage, Effect, Effects, Engine, EngineSettings, Input, Memory, ValueReadId,
 };
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
@@ -158,6 +158,19 @@ impl Core {
     }
 }
 
+/// What a member's memory lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MemoryFault {
+    /// Something else has taken it.
+    Short,
+    /// Room for the stored data.
+    Full,
+    /// Also room for new versions.
+    Overflowing,
+    /// Also what it needs to start.
+    Exhausted,
+}
+
 pub(super) struct Member {
     /// The member ID, which is also its Raft ID.
     pub(super) id: u64,
@@ -211,7 +224,7 @@ pub(super) struct Member {
     pub(super) sizes: Sizes,
     pub(super) clock: Clock,
     pub(super) is_full: bool,
-    pub(super) pressure: Pressure,
+    pub(super) memory_fault: Option<MemoryFault>,
     /// While set, no disk write completes.
     pub(super) disks_stalled: bool,
     /// Whether reads of values stall, while writes complete.
@@ -298,7 +311,7 @@ impl Member {
             sizes,
             clock: Clock::default(),
             is_full: false,
-            pressure: Pressure::Low,
+            memory_fault: None,
             disks_stalled: false,
             reads_stalled: false,
             builds_stalled: false,
@@ -476,16 +489,21 @@ impl Member {
         self.cores[0].inputs.push_back(Input::Full(true));
     }
 
-    /// Reports a measurement of the memory, as the server's governor does.
-    pub(super) fn set_pressure(&mut self, pressure: Pressure, trace: Trace) {
-        if std::mem::replace(&mut self.pressure, pressure) == pressure {
+    /// Reports a change of the memory, as the server's governor does.
+    pub(super) fn set_memory_fault(&mut self, fault: Option<MemoryFault>, trace: Trace) {
+        if std::mem::replace(&mut self.memory_fault, fault) == fault {
             return;
         }
-        trace.line(Actor::Member(self.id), format_args!("has memory pressure {pressure:?}"));
-        let mut memory = Memory { pressure, ..Memory::ample(self.sizes.memory_bytes) };
-        if pressure > Pressure::Low {
-            memory.room_bytes = 0;
-        }
+        trace.line(Actor::Member(self.id), format_args!("has the memory fault {fault:?}"));
+        let ample = Memory::ample(self.sizes.memory_bytes);
+        let full = Memory { stored_bytes_max: 0, ..ample };
+        let memory = match fault {
+            None => ample,
+            Some(MemoryFault::Short) => Memory { is_short: true, ..ample },
+            Some(MemoryFault::Full) => full,
+            Some(MemoryFault::Overflowing) => Memory { versions_bytes_max: 64, ..full },
+            Some(MemoryFault::Exhausted) => Memory { usable_bytes: 0, ..full },
+        };
         self.cores[0].inputs.push_back(Input::Memory(memory));
     }
 
@@ -547,7 +565,7 @@ impl Member {
         self.cores.clear();
         // The disks have space again after a restart.
         self.is_full = false;
-        self.pressure = Pressure::Low;
+        self.memory_fault = None;
         self.stopping = None;
     }
 }

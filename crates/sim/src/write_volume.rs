@@ -62,8 +62,7 @@ impl WriteVolume {
         let memory: u64 = self.versions.range(from..=upto).map(|(_, bytes)| bytes).sum();
         let log = member.log_bytes();
         let entries: u64 = member.cores.iter().map(|core| core.engine.entry_bytes()).sum();
-        // In production, a checkpoint is due when versions take an eighth of the process's memory.
-        // Four times that threshold is thus half of the memory.
+        // The budget is three times the threshold, and writes are throttled before they reach it.
         if memory > 4 * due_memory {
             return Err(Violation::new(format!(
                 "member {} has {memory} bytes of versions",

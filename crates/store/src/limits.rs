@@ -27,15 +27,6 @@ pub struct Limits {
     /// response may hold, because a sorted range with a limit may gather rows from one shard that
     /// the rows of a later shard then displace.
     pub txn_read_bytes: usize,
-    /// Bounds the memory of one request's range deletions. The engine derives the value from the
-    /// smallest member's memory.
-    ///
-    /// A deletion holds two copies of the keys that it deletes, so together with the checkpoint's
-    /// index it needs `2 * key bytes + index bytes`. This field is half of the memory allowed for
-    /// that: the request is rejected if `key bytes + index bytes / 2 > deleted_key_bytes`. In that
-    /// sum, `index bytes / 2` is capped at 7/8 of this field, so that small deletions are always
-    /// possible. See `txn/reads.rs`.
-    pub deleted_key_bytes: usize,
     /// Limit on the events in one read of a watcher's history. Reading that many takes about a
     /// millisecond. This limit splits a revision across reads only if the revision alone has more
     /// events than that.
@@ -106,7 +97,6 @@ impl Limits {
         turn_work_keys: 32 << 10,
         txn_work_keys: 2_000_000,
         txn_read_bytes: 64 << 20,
-        deleted_key_bytes: usize::MAX,
         history_events: 2048,
         copied_key_bytes: 256,
         lease_keys: 100_000,

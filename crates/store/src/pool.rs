@@ -1,34 +1,72 @@
 //! Divides something that clients share, usually memory, between their connections. Each connection
 //! has an [`Account`] and an *owner*: its user, or else its address.
 //!
-//! **No connection may hold more than remains free for the others.** A connection thus gets about
-//! half of an otherwise empty pool, and ten connections get an eleventh each. An owner may hold
-//! three times what remains free. It thus gets about three quarters of the pool, however many
-//! connections it opens. The next owner gets the same fractions of the rest. Both rules compare
-//! with what is free *before* an addition, so a single large addition can exceed these fractions.
+//! **No connection may hold more than twice what remains free for the others.** A connection thus
+//! gets about two thirds of an otherwise empty pool. An owner may hold three times what remains free.
+//! It thus gets about three quarters of the pool, however many connections it opens. The next owner
+//! gets the same fractions of the rest. Both rules compare with what is free *before* an addition,
+//! so a single large addition can exceed these fractions.
 //!
 //! A connection's *share* is what these two rules let it hold. A pool only counts. The caller
 //! decides whether a client that exceeds its share waits or is rejected.
+//!
+//! The size belongs to the member: it is a [`Budget`], of which each core has a [`Pool`]. A core
+//! publishes its counts in whole *steps*, so that most changes write to no shared memory.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::fmt;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::Waker;
 
-/// A shared resource of a fixed size, used by a single thread. Clones refer to the same pool.
-///
-/// Invariants: the pool's total is the sum over all accounts, and an owner's total is the sum over
-/// that owner's accounts. The pool has an entry for an owner only while the owner has an account.
+/// What all cores together have not published is at most this fraction (1/n) of a budget.
+const UNPUBLISHED_SHARE: usize = 16;
+
+/// A resource that the cores of a member share. Clones refer to the same budget.
 #[derive(Clone, Debug, Default)]
+pub struct Budget(Arc<Published>);
+
+#[derive(Debug, Default)]
+struct Published {
+    size: AtomicUsize,
+    /// A step is this plus one, a power of two.
+    step_mask: usize,
+    held: Arc<AtomicUsize>,
+    /// What each owner holds, by owner ID.
+    owners: Mutex<BTreeMap<u64, Weak<AtomicUsize>>>,
+    /// The tasks that wait for a release, by the address of their pool.
+    wakers: Mutex<BTreeMap<usize, Waker>>,
+    /// Whether there are any, which is cheaper to read.
+    has_wakers: AtomicBool,
+}
+
+/// One core's view of a [`Budget`]. Clones refer to the same pool.
+///
+/// Invariants: the pool's own count is the sum over its accounts, and an owner's own count is the sum
+/// over that owner's accounts. The pool has an entry for an owner only while the owner has an account.
+#[derive(Clone, Default)]
 pub struct Pool {
     totals: Rc<Totals>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Totals {
-    size: usize,
-    held: Cell<usize>,
-    /// The total that each owner holds, by owner ID. The owner's accounts share the counter.
-    owners: RefCell<BTreeMap<u64, Rc<Cell<usize>>>>,
+    budget: Budget,
+    held: Count,
+    /// What each owner holds, by owner ID. The owner's accounts share the count.
+    owners: RefCell<BTreeMap<u64, Rc<Count>>>,
+    waker: Cell<Option<Waker>>,
+}
+
+/// A sum over all cores, which is exact for this core's part.
+#[derive(Debug, Default)]
+struct Count {
+    own: Cell<usize>,
+    /// The sum of each core's whole steps.
+    published: Arc<AtomicUsize>,
+    step_mask: usize,
 }
 
 /// What one connection holds of a pool.
@@ -44,7 +82,7 @@ pub struct Account {
 struct Owner {
     id: u64,
     /// The total of all of the owner's accounts.
-    held: Rc<Cell<usize>>,
+    held: Rc<Count>,
     /// The factor by which `held` is multiplied when the owner's share is checked.
     weight: usize,
 }
@@ -57,19 +95,94 @@ pub struct Charge {
     amount: usize,
 }
 
-impl Pool {
-    pub fn new(size: usize) -> Pool {
-        Pool { totals: Rc::new(Totals { size, ..Totals::default() }) }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Budget {
+    pub fn new(size: usize, cores: usize) -> Budget {
+        let step = (size / UNPUBLISHED_SHARE / cores).max(1);
+        let step_mask = (1 << step.ilog2()) - 1;
+        Budget(Arc::new(Published { size: size.into(), step_mask, ..Published::default() }))
     }
 
     pub fn size(&self) -> usize {
-        self.totals.size
+        self.0.size.load(SeqCst)
     }
 
-    /// The total of all accounts. It can exceed the size, because [`Account::change`] checks no
-    /// limit.
+    /// Does not wake those who wait for a release.
+    pub fn resize(&self, size: usize) {
+        self.0.size.store(size, SeqCst);
+    }
+
+    /// What the cores have published.
+    pub fn held(&self) -> usize {
+        self.0.held.load(SeqCst)
+    }
+
+    #[cold]
+    fn wake(&self) {
+        let mut wakers = lock(&self.0.wakers);
+        self.0.has_wakers.store(false, SeqCst);
+        let woken = std::mem::take(&mut *wakers);
+        drop(wakers);
+        woken.into_values().for_each(Waker::wake);
+    }
+}
+
+impl Count {
+    #[inline]
+    fn get(&self) -> usize {
+        self.published.load(SeqCst) + (self.own.get() & self.step_mask)
+    }
+
+    /// Returns whether the published sum has changed.
+    #[inline]
+    fn change(&self, before: usize, now: usize) -> bool {
+        let old = self.own.get();
+        let new = old + now - before;
+        self.own.set(new);
+        let difference = (new & !self.step_mask).wrapping_sub(old & !self.step_mask);
+        if difference != 0 {
+            // For a decrease, the difference has wrapped around, and adding it subtracts.
+            self.published.fetch_add(difference, SeqCst);
+        }
+        difference != 0
+    }
+}
+
+impl Pool {
+    pub fn new(budget: &Budget) -> Pool {
+        let Published { held, step_mask, .. } = &*budget.0;
+        let held = Count { own: Cell::new(0), published: Arc::clone(held), step_mask: *step_mask };
+        Pool { totals: Rc::new(Totals { budget: budget.clone(), held, ..Totals::default() }) }
+    }
+
+    #[inline]
+    pub fn size(&self) -> usize {
+        self.totals.budget.size()
+    }
+
+    /// The total of all accounts on all cores. It can exceed the size, because [`Account::change`]
+    /// checks no limit.
+    #[inline]
     pub fn held(&self) -> usize {
         self.totals.held.get()
+    }
+
+    #[inline]
+    pub fn free(&self) -> usize {
+        self.size().saturating_sub(self.held())
+    }
+
+    /// Wakes `waker` once, when any core has released something. Call it before checking what is
+    /// free. A pool keeps only the latest waker.
+    pub fn wake_on_release(&self, waker: &Waker) {
+        self.totals.waker.set(Some(waker.clone()));
+        let published = &self.totals.budget.0;
+        let mut wakers = lock(&published.wakers);
+        wakers.insert(Rc::as_ptr(&self.totals).addr(), waker.clone());
+        published.has_wakers.store(true, SeqCst);
     }
 
     /// Opens an account for a connection. `owner` is the ID of the connection's owner.
@@ -79,15 +192,34 @@ impl Pool {
 
     fn join(&self, id: u64, weight: usize) -> Owner {
         let mut owners = self.totals.owners.borrow_mut();
-        Owner { id, held: Rc::clone(owners.entry(id).or_default()), weight }
+        let held = owners.entry(id).or_insert_with(|| {
+            let Published { owners, step_mask, .. } = &*self.totals.budget.0;
+            let mut owners = lock(owners);
+            let published = owners.get(&id).and_then(Weak::upgrade).unwrap_or_default();
+            owners.insert(id, Arc::downgrade(&published));
+            Rc::new(Count { own: Cell::new(0), published, step_mask: *step_mask })
+        });
+        Owner { id, held: Rc::clone(held), weight }
     }
 
-    fn leave(&self, owner: Owner) {
-        // The counter has one reference in the map `owners`, and one in each of the owner's
-        // accounts. A count of 2 thus means that the account that is leaving is the owner's last.
-        if Rc::strong_count(&owner.held) == 2 {
-            self.totals.owners.borrow_mut().remove(&owner.id);
+    fn leave(&self, Owner { id, held, .. }: Owner) {
+        // The count has one reference in the map `owners`, and one in each of the owner's accounts.
+        // A count of 2 thus means that the account that is leaving is the owner's last on this core.
+        if Rc::strong_count(&held) != 2 {
+            return;
         }
+        drop(held);
+        self.totals.owners.borrow_mut().remove(&id);
+        let mut owners = lock(&self.totals.budget.0.owners);
+        if owners.get(&id).is_some_and(|published| published.strong_count() == 0) {
+            owners.remove(&id);
+        }
+    }
+}
+
+impl fmt::Debug for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pool").field("size", &self.size()).field("held", &self.held()).finish()
     }
 }
 
@@ -97,7 +229,7 @@ impl Account {
         self.held.get()
     }
 
-    /// The total that all of the owner's connections hold, multiplied by the owner's weight.
+    /// The total that all of the owner's connections hold on all cores, multiplied by its weight.
     #[inline]
     pub fn held_by_owner(&self) -> usize {
         let owner = self.owner.borrow();
@@ -117,22 +249,43 @@ impl Account {
     /// Replaces a held amount of `before` with one of `now`, without checking the share.
     #[inline]
     pub fn change(&self, before: usize, now: usize) {
-        for held in [&self.held, &self.owner.borrow().held, &self.pool.totals.held] {
-            held.update(|held| held + now - before);
+        assert!(before <= self.held(), "an account releases more than it holds");
+        let totals = &self.pool.totals;
+        self.held.update(|held| held + now - before);
+        let is_published = self.owner.borrow().held.change(before, now);
+        let is_published = totals.held.change(before, now) || is_published;
+        if now < before {
+            if let Some(waker) = totals.waker.take() {
+                waker.wake();
+            }
+            if is_published && totals.budget.0.has_wakers.load(SeqCst) {
+                totals.budget.wake();
+            }
         }
     }
 
     /// How much of the pool must be free for the connection's total to grow by `more`, and its
-    /// owner's total by `owner_more`. A connection may hold as much as is free, and an owner three
-    /// times as much.
+    /// owner's total by `owner_more`. A connection may hold twice as much as is free, and an owner
+    /// three times as much.
     #[inline]
     fn needs(&self, more: usize, owner_more: usize) -> usize {
-        (self.held() + more).max((self.held_by_owner() + owner_more) / 3)
+        more.max((self.held() + more) / 2).max((self.held_by_owner() + owner_more) / 3)
+    }
+
+    /// Whether `more` is within the share.
+    pub fn has_room(&self, more: usize) -> bool {
+        self.needs(more, more) <= self.pool.free()
+    }
+
+    /// Like [`Account::has_room`], but also true if nothing is held. Whoever waits for this therefore
+    /// gets even more than the pool's size, alone.
+    pub fn may_proceed(&self, more: usize) -> bool {
+        self.has_room(more) || self.pool.held() == 0
     }
 
     /// Takes `more`. Returns false instead if that would exceed the share.
     pub fn try_add(&self, more: usize) -> bool {
-        let fits = self.needs(more, more) <= self.pool.size().saturating_sub(self.pool.held());
+        let fits = self.has_room(more);
         if fits {
             self.change(0, more);
         }
@@ -175,25 +328,29 @@ impl Charge {
         self.amount
     }
 
+    /// Changes the charge to `amount`, without checking the share.
+    #[inline]
+    pub fn set(&mut self, amount: usize) {
+        if amount != self.amount {
+            self.account.change(self.amount, amount);
+            self.amount = amount;
+        }
+    }
+
     /// Changes the charge to `amount`. Returns false instead if that would exceed the share.
     #[inline]
     pub fn resize(&mut self, amount: usize) -> bool {
-        if amount < self.amount {
-            self.account.change(self.amount, amount);
-        } else if amount > self.amount {
-            let is_added = self.account.try_add(amount - self.amount);
-            if !is_added {
-                return false;
-            }
+        let fits = amount <= self.amount || self.account.has_room(amount - self.amount);
+        if fits {
+            self.set(amount);
         }
-        self.amount = amount;
-        true
+        fits
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.resize(0);
+        self.set(0);
     }
 }
 
@@ -203,12 +360,47 @@ mod tests {
 
     #[test]
     fn a_pool_forgets_an_owner_with_its_last_account() {
-        let pool = Pool::new(100);
+        let budget = Budget::new(100, 1);
+        let pool = Pool::new(&budget);
         let accounts = [pool.account(1), pool.account(1)];
         assert!(accounts[0].try_add(50) && !accounts[0].try_add(51));
         accounts[0].give_to(2, 1);
         assert_eq!(accounts.each_ref().map(Account::held_by_owner), [50, 0]);
         drop(accounts);
         assert_eq!((pool.held(), pool.totals.owners.borrow().len()), (0, 0));
+        assert_eq!((budget.held(), lock(&budget.0.owners).len()), (0, 0));
+    }
+
+    #[test]
+    fn an_owner_has_one_share_however_many_cores_it_uses() {
+        let budget = Budget::new(1 << 20, 16);
+        let pools: Vec<Pool> = (0..16).map(|_| Pool::new(&budget)).collect();
+        let accounts: Vec<Account> = pools.iter().map(|pool| pool.account(1)).collect();
+        for account in &accounts {
+            while account.try_add(100) {}
+        }
+        let percent = |held: usize| held * 100 / budget.size();
+        assert_eq!(percent(accounts[0].held()), 66, "alone, a connection gets most of it");
+        assert!((75..=81).contains(&percent(accounts.iter().map(Account::held).sum())));
+        assert!(pools[3].account(2).try_add(budget.size() / 6));
+    }
+
+    #[test]
+    fn a_release_on_one_core_wakes_another() {
+        struct Flag(AtomicBool);
+        impl std::task::Wake for Flag {
+            fn wake(self: Arc<Flag>) {
+                self.0.store(true, SeqCst);
+            }
+        }
+        let budget = Budget::new(1000, 2);
+        let [one, other] = [(); 2].map(|()| Pool::new(&budget));
+        let holder = one.account(1);
+        assert!(holder.try_add(900));
+        let is_woken = Arc::new(Flag(AtomicBool::new(false)));
+        other.wake_on_release(&Waker::from(Arc::clone(&is_woken)));
+        assert!(!other.account(2).may_proceed(5000));
+        drop(holder);
+        assert!(is_woken.0.load(SeqCst) && other.account(2).may_proceed(5000));
     }
 }

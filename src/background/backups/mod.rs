@@ -10,8 +10,8 @@
 //! ```
 //!
 //! There is no temporary file, so a backup needs no disk space and leaves nothing behind. It keeps
-//! its checkpoint's index in memory, and its files on the disk. When memory is short, those
-//! that keep an outdated index are canceled first.
+//! its checkpoint's files on the disk. etcd's format also keeps the index in memory, and borrows the
+//! memory for the blocks that a later checkpoint replaces.
 
 use std::future::poll_fn;
 use std::io::{self, BufWriter, Write};
@@ -42,21 +42,22 @@ use super::priority::yield_to_cores;
 const BACKUPS_MAX: usize = 16;
 
 /// The memory that a backup needs for its buffers and its thread, rounded up.
-const BACKUP_BYTES: u64 = 4 << 20;
+const BACKUP_BYTES: u64 = 2 << 20;
 
 /// Largest chunk of etcd's format that the thread passes to the core.
 const CHUNK_BYTES: usize = 256 << 10;
 
 const CHUNKS_MAX: usize = 2;
 
-const SHORT_OF_MEMORY: &str = "a backup was canceled because memory is short";
+const SHORT_OF_MEMORY: &str =
+    "a backup was canceled because its outdated index does not fit in memory";
 
 /// Serves backups of a directory's latest checkpoint. All cores share it.
 #[derive(Clone)]
 pub(crate) struct Backups {
     latest: LatestCheckpoint,
     threads: Arc<Mutex<Vec<BackupThread>>>,
-    room_bytes: Arc<dyn Fn() -> u64 + Send + Sync>,
+    threads_max: usize,
 }
 
 /// The checkpoint whose index a thread reads. Empty while it waits for a complete one, and for the
@@ -70,33 +71,36 @@ struct BackupThread {
 }
 
 impl Backups {
-    /// `room_bytes` returns the memory that is left until the member is full.
-    pub(crate) fn new(
-        latest: LatestCheckpoint,
-        room_bytes: impl Fn() -> u64 + Send + Sync + 'static,
-    ) -> Backups {
-        Backups { latest, threads: Arc::default(), room_bytes: Arc::new(room_bytes) }
+    /// `budget_bytes` limits how many run concurrently. One always may.
+    pub(crate) fn new(latest: LatestCheckpoint, budget_bytes: u64) -> Backups {
+        let threads_max = ((budget_bytes / BACKUP_BYTES) as usize).clamp(1, BACKUPS_MAX);
+        Backups { latest, threads: Arc::default(), threads_max }
     }
 
-    /// Cancels the backups of checkpoints that have been replaced.
-    pub(crate) fn cancel_outdated(&self) {
-        let Some(latest) = self.latest.in_memory() else { return };
-        let latest = Arc::downgrade(&latest);
-        let is_outdated = |thread: &mut BackupThread| {
-            thread.checkpoint.get().is_some_and(|read| !read.ptr_eq(&latest))
-        };
-        for _ in self.threads().extract_if(.., is_outdated) {
-            tracing::warn!("{SHORT_OF_MEMORY}");
-        }
-    }
-
-    /// Cancels all backups but the `count` oldest.
-    pub(crate) fn cancel_beyond(&self, count: usize) {
+    /// Cancels backups until the blocks that only they keep in memory take at most `bytes_max`, and
+    /// returns what they then take. The latest backups are served first, because older ones are more
+    /// likely to have stalled.
+    pub(crate) fn limit_outdated(&self, bytes_max: u64) -> u64 {
         let mut threads = self.threads();
-        while threads.len() > count {
-            threads.pop();
-            tracing::warn!("{SHORT_OF_MEMORY}");
+        let mut kept: Vec<Arc<Checkpoint>> = self.latest.in_memory().into_iter().collect();
+        let mut borrowed_bytes = 0;
+        for index in (0..threads.len()).rev() {
+            let Some(read) = threads[index].checkpoint.get().and_then(Weak::upgrade) else {
+                continue;
+            };
+            if kept.iter().any(|other| Arc::ptr_eq(other, &read)) {
+                continue;
+            }
+            let bytes = kept.iter().map(|other| read.index_bytes_not_in(other)).min().unwrap_or(0);
+            if borrowed_bytes + bytes <= bytes_max {
+                borrowed_bytes += bytes;
+                kept.push(read);
+            } else {
+                threads.remove(index);
+                tracing::warn!("{SHORT_OF_MEMORY}");
+            }
         }
+        borrowed_bytes
     }
 
     /// The threads that are still running.
@@ -106,12 +110,10 @@ impl Backups {
         threads
     }
 
-    /// Counts a new thread, unless there are too many. The first is always allowed.
+    /// Counts a new thread, unless there are too many.
     fn register(&self) -> io::Result<(oneshot::Receiver<()>, CheckpointCell)> {
         let mut threads = self.threads();
-        // The running ones count again, because they may have started since the last measurement.
-        let lacks_memory = 2 * threads.len() as u64 * BACKUP_BYTES > (self.room_bytes)();
-        if threads.len() >= BACKUPS_MAX || lacks_memory {
+        if threads.len() >= self.threads_max {
             return Err(io::Error::other(Status::TOO_MANY_REQUESTS.message));
         }
         let (cancel, canceled) = oneshot::channel();

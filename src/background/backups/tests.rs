@@ -37,7 +37,7 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
 }
 
 fn backups(latest: &LatestCheckpoint) -> Backups {
-    Backups::new(latest.clone(), || u64::MAX)
+    Backups::new(latest.clone(), u64::MAX)
 }
 
 #[test]
@@ -92,7 +92,10 @@ fn a_stalled_backup_frees_an_outdated_index_and_only_etcds_format_is_canceled() 
         let mut stalled = block_on(backups.open(format)).expect("a backup");
         latest.set(checkpoint(|_| ()).get(), false);
         let mut current = block_on(backups.open(format)).expect("a backup");
-        backups.cancel_outdated();
+        let index_bytes = latest.get().expect("a checkpoint").checkpoint.index_bytes();
+        let borrowed_bytes = if format == Format::Etcd { index_bytes } else { 0 };
+        assert_eq!(backups.limit_outdated(index_bytes), borrowed_bytes);
+        assert_eq!(backups.limit_outdated(index_bytes - 1), 0);
         wait_until("the checkpoint is freed", || outdated.strong_count() == 0);
 
         let read_all = |backup: &mut Box<dyn Backup>| {
@@ -123,9 +126,9 @@ fn concurrent_backups_are_limited() {
 }
 
 #[test]
-fn only_the_first_backup_starts_without_room_in_memory() {
-    for (room_bytes, expected) in [(0, 1), (4 * BACKUP_BYTES, 3)] {
-        let backups = Backups::new(checkpoint(|_| ()), move || room_bytes);
+fn the_budget_limits_the_backups_but_one_always_starts() {
+    for (budget_bytes, expected) in [(0, 1), (3 * BACKUP_BYTES, 3)] {
+        let backups = Backups::new(checkpoint(|_| ()), budget_bytes);
         let open: Vec<_> =
             std::iter::from_fn(|| block_on(backups.open(Format::Etcd)).ok()).collect();
         assert_eq!(open.len(), expected);

@@ -35,12 +35,12 @@ fn look(shared: &Shared) -> Vec<Finding> {
     let config = &shared.config;
     let store_bytes = shared.order.usage().bytes_in_use().max(0) as u64;
     let quota_bytes = config.quota_bytes.max(0) as u64;
-    let index_bytes = shared.latest.in_memory().map_or(0, |checkpoint| checkpoint.index_bytes());
-    let index_bytes_max = shared.memory.get().1.index_bytes_max;
+    let stored_bytes = shared.order.usage().memory.stored_bytes();
+    let stored_bytes_max = shared.memory.get().plan.stored;
     let Process { open_fds, max_fds, .. } = Process::read();
     let found = [
         nearly(Kind::QuotaNearlyReached, store_bytes, quota_bytes, "its quota"),
-        nearly(Kind::IndexNearlyFull, index_bytes, index_bytes_max, "the memory for its index"),
+        nearly(Kind::IndexNearlyFull, stored_bytes, stored_bytes_max, "the memory for its data"),
         nearly(Kind::FilesNearlyUsedUp, open_fds, max_fds, "its limit on open files"),
         of_disk(&config.data_dir, store_bytes).or_else(|| of_disk(&config.wal_dir, store_bytes)),
         of_removal(&config.member_dir()).or_else(|| of_removal(&config.wal_dir)),

@@ -1,6 +1,6 @@
 //! A soak test of three members, each in a cgroup with little memory. [Hostile clients](hostile) and
 //! [heavy use](load) overlap in random phases, and a follower falls behind again and again. No member
-//! may be killed, and an [honest client](honest) of each must keep being served.
+//! may reach its backstop, and an [honest client](honest) of each must keep being served.
 //!
 //! `CORED_SOAK_MIB` sets the limit, `CORED_SOAK_CORES` the cores of each member, and
 //! `CORED_SOAK_SECONDS` the duration. `CORED_SOAK_SEED` chooses the same phases as in an earlier
@@ -47,9 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Parts of the members' log lines.
-const PAUSED: &str = "pausing a connection";
+pub const BACKSTOP: &str = "memory is short";
 const CLOSED: &str = "closing a connection";
-const PRESSURE: &str = "short of memory, and this client holds the most";
 const COPIED: &str = "copied the checkpoint";
 
 /// What the threads of a run share.
@@ -189,10 +188,8 @@ fn no_member_is_killed_and_honest_clients_are_served() {
     let honest_address = format!("\"{}:", honest::ADDRESS);
     let closed = lines().find(|line| line.contains(CLOSED) && line.contains(&honest_address));
     assert_eq!(closed, None, "an honest client was closed");
-    for part in [PAUSED, CLOSED] {
-        let has_occurred = lines().any(|line| line.contains(part) && line.contains(PRESSURE));
-        assert!(has_occurred, "too little pressure: no {part:?}");
-    }
+    let backstop = lines().find(|line| line.contains(BACKSTOP));
+    assert_eq!(backstop, None, "the budgets did not keep a member within its memory");
 }
 
 /// Samples the members' memory and moves the target, until the run is over.

@@ -159,6 +159,7 @@ impl Sorter {
                 if bytes > bytes_max
                     && bytes_max < WINDOW_BYTES_MAX
                     && reader.held.try_grow_to(2 * bytes_max)
+                    && reader.held.covers(2 * bytes_max)
                 {
                     bytes_max *= 2;
                 }

@@ -41,8 +41,6 @@ pub struct EngineView {
     pub has_peers: bool,
     /// See [`Engine::has_outlived_quorum`].
     pub has_outlived_quorum: bool,
-    /// See [`Engine::may_move_watchers`].
-    pub may_move_watchers: bool,
     /// Monotonic time in milliseconds. May be up to 100 ms stale.
     pub now_ms: u64,
     /// When the turn finished, and its replies became ready.
@@ -86,7 +84,6 @@ impl EngineView {
         self.term = engine.term();
         self.leader_id = engine.leader_id();
         self.follows = engine.is_standby();
-        self.may_move_watchers = engine.may_move_watchers();
         self.is_fenced = engine.control().alarms.is_fenced();
         self.is_joining = engine.is_joining();
     }

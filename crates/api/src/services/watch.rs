@@ -99,7 +99,7 @@ impl Relay<'_> {
         let watchers = Rc::clone(&self.watchers);
         handover.allow(move || {
             let view = queue.view();
-            watchers.get() <= MOVED_WATCHERS_MAX && view.may_move_watchers && !view.follows
+            watchers.get() <= MOVED_WATCHERS_MAX && !view.follows
         });
         let Some(MovedWatch { state, responses }) = handover.watch.take() else { return };
         self.watchers.set(state.watchers());

@@ -1,10 +1,10 @@
-//! Divides a core between its clients. Each connection has a [`Share`], and belongs to an *owner*:
+//! Divides a member between its clients. Each connection has a [`Share`], and belongs to an *owner*:
 //! the first user who makes a call on it, and until then its address. While authentication is
 //! enabled, all connections that have only made calls without an identity have one owner, the
 //! *strangers*, with a smaller share.
 //!
 //! ```text
-//! memory, streams   a connection gets half of a pool, an owner three quarters; see `cored_store::pool`
+//! memory, streams   a connection gets two thirds, an owner three quarters; see `cored_store::pool`
 //! the core's time   owners take turns; see `pacing`
 //! the engine        while there are several owners, each has a window of work in flight
 //! ```
@@ -32,7 +32,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use pacing::{Contention, Credit, Others, Rounds};
 
-pub use cored_store::pool::Charge;
+pub use cored_store::pool::{Budget, Charge};
 pub(crate) use tokio::sync::Semaphore;
 
 /// The work that an owner may have in the engine while others are active, in small requests. Another
@@ -43,9 +43,8 @@ const WINDOW: u32 = 512;
 /// then restricts few loads, and still bounds what their next request waits for.
 const IDLE_WINDOWS: u32 = 4;
 
-/// The spare memory of a core and of an owner, as fractions of the pool for responses. An owner's
-/// covers the largest first reservation of a read, 4 MiB.
-const CORE_SPARE_DIVISOR: usize = 8;
+/// The spare memory of the member and of an owner, as fractions of the pool for responses.
+const SPARE_DIVISOR: usize = 8;
 const OWNER_SPARE_DIVISOR: usize = 16;
 
 /// What the strangers hold counts this many times, which leaves them a ninth of each pool.
@@ -56,21 +55,25 @@ const STRANGERS_WEIGHT: usize = 24;
 const STRANGERS_STREAMS_MAX: usize = 1024;
 const STRANGER_CALLS_MIN: usize = 2;
 
-/// One `T` for each kind of memory that a core's clients share.
+/// One `T` for each kind of memory that a member's clients share.
 #[derive(Clone, Copy, Debug)]
 pub struct Pools<T> {
     /// Responses being built or sent; see [`response_memory`].
     pub responses: T,
     /// Requests, from their first byte until their call ends; see [`request_memory`].
     pub requests: T,
-    /// What a connection has received but no call has read, and output that its client does not.
-    pub buffers: T,
+    /// The connections themselves: their streams and buffers, and what calls hold while they wait.
+    pub connections: T,
 }
 
 impl<T> Pools<T> {
     fn map<U>(&self, each: impl Fn(&T) -> U) -> Pools<U> {
-        let Pools { responses, requests, buffers } = self;
-        Pools { responses: each(responses), requests: each(requests), buffers: each(buffers) }
+        let Pools { responses, requests, connections } = self;
+        Pools {
+            responses: each(responses),
+            requests: each(requests),
+            connections: each(connections),
+        }
     }
 }
 
@@ -85,20 +88,32 @@ enum OwnerKey {
 #[derive(Debug)]
 pub struct MovedOwner(OwnerKey);
 
-/// What all cores of a member know about the owners.
-#[derive(Debug, Default)]
+/// What all cores of a member share: the budgets, and what they know about the owners.
+#[derive(Debug)]
 pub struct MemberShares {
-    /// Each owner's open streams.
-    streams: Mutex<HashMap<OwnerKey, std::sync::Weak<AtomicUsize>>>,
+    pub budgets: Pools<Budget>,
+    /// Bytes.
+    spare: Arc<Semaphore>,
+    owners: Mutex<HashMap<OwnerKey, std::sync::Weak<OwnerTotals>>>,
     contention: Contention,
+    /// The cores that have a request waiting for the memory for requests.
+    waiting_cores: AtomicUsize,
+    /// For each core, the connections that have waited long for the memory for responses.
+    blocked: Mutex<HashMap<usize, Vec<response_memory::Blocked>>>,
+}
+
+/// What an owner has on all cores.
+#[derive(Debug)]
+struct OwnerTotals {
+    streams: AtomicUsize,
+    /// The bytes that it may still take of the spare memory.
+    spare: Arc<Semaphore>,
 }
 
 /// A core's pools and owners.
 pub struct Shares {
     member: Arc<MemberShares>,
     pools: Pools<Pool>,
-    /// Bytes.
-    spare: Arc<Semaphore>,
     owners: RefCell<HashMap<OwnerKey, Weak<Owner>>>,
     rounds: Rounds,
     next: Cell<u64>,
@@ -111,12 +126,10 @@ pub(crate) struct Owner {
     is_strangers: bool,
     /// Response bytes set aside for its connections that have waited long.
     pub(crate) kept: Cell<usize>,
-    streams: Arc<AtomicUsize>,
+    totals: Arc<OwnerTotals>,
     credit: Credit,
     window: Arc<Semaphore>,
     local_window: Arc<Semaphore>,
-    /// The bytes that it may still take of the core's spare memory.
-    spare: Arc<Semaphore>,
     keeps_values: Arc<Semaphore>,
 }
 
@@ -130,6 +143,8 @@ pub struct Share {
     /// The time that its tasks have run; see [`Share::take_spent`].
     spent_ns: Cell<i64>,
     streams: Cell<usize>,
+    /// How many of its requests wait for the memory for requests.
+    waiting_requests: Cell<usize>,
     /// The watch responses that its client has not received. The watch hub limits them.
     pub(crate) event_bytes: Cell<usize>,
 }
@@ -141,16 +156,29 @@ pub(crate) type Ticket = Option<OwnedSemaphorePermit>;
 #[derive(Debug)]
 struct Spare {
     _of_owner: OwnedSemaphorePermit,
-    _of_core: OwnedSemaphorePermit,
+    _of_member: OwnedSemaphorePermit,
+}
+
+impl MemberShares {
+    /// `sizes` are in bytes. The spare memory comes on top: an eighth of the size for responses.
+    pub fn new(sizes: Pools<usize>, cores: usize) -> Arc<MemberShares> {
+        Arc::new(MemberShares {
+            budgets: sizes.map(|size| Budget::new(*size, cores)),
+            spare: Arc::new(Semaphore::new(sizes.responses / SPARE_DIVISOR)),
+            owners: Mutex::default(),
+            contention: Contention::default(),
+            waiting_cores: AtomicUsize::new(0),
+            blocked: Mutex::default(),
+        })
+    }
 }
 
 impl Shares {
-    /// `sizes` are in bytes. [`Shares::run`] must run on the same core.
-    pub fn new(member: Arc<MemberShares>, sizes: Pools<usize>) -> Rc<Shares> {
+    /// [`Shares::run`] must run on the same core.
+    pub fn new(member: Arc<MemberShares>) -> Rc<Shares> {
         Rc::new(Shares {
+            pools: member.budgets.map(Pool::new),
             member,
-            pools: sizes.map(|size| Pool::new(*size)),
-            spare: Arc::new(Semaphore::new(sizes.responses / CORE_SPARE_DIVISOR)),
             owners: RefCell::default(),
             rounds: Rounds::default(),
             next: Cell::new(0),
@@ -168,6 +196,7 @@ impl Shares {
             has_user: Cell::new(false),
             spent_ns: Cell::new(0),
             streams: Cell::new(0),
+            waiting_requests: Cell::new(0),
             event_bytes: Cell::new(0),
         })
     }
@@ -185,19 +214,21 @@ impl Shares {
     fn owner(&self, key: OwnerKey) -> Rc<Owner> {
         let mut owners = self.owners.borrow_mut();
         owners.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let mut all = self.member.streams.lock().unwrap_or_else(PoisonError::into_inner);
-            let streams = all.get(&key).and_then(std::sync::Weak::upgrade).unwrap_or_default();
-            insert(&mut all, key.clone(), Arc::downgrade(&streams), |it| it.strong_count() > 0);
+            let mut all = self.member.owners.lock().unwrap_or_else(PoisonError::into_inner);
+            let totals = all.get(&key).and_then(std::sync::Weak::upgrade).unwrap_or_else(|| {
+                let spare = Arc::new(Semaphore::new(self.owner_spare_bytes()));
+                Arc::new(OwnerTotals { streams: AtomicUsize::new(0), spare })
+            });
+            insert(&mut all, key.clone(), Arc::downgrade(&totals), |it| it.strong_count() > 0);
             let owner = Rc::new(Owner {
                 id: all.hasher().hash_one(&key),
                 key: key.clone(),
                 is_strangers: key == OwnerKey::Strangers,
                 kept: Cell::new(0),
-                streams,
+                totals,
                 credit: Credit::new(),
                 window: Arc::new(Semaphore::new((IDLE_WINDOWS * WINDOW) as usize)),
                 local_window: Arc::new(Semaphore::new((IDLE_WINDOWS * WINDOW) as usize)),
-                spare: Arc::new(Semaphore::new(self.owner_spare_bytes())),
                 keeps_values: Arc::new(Semaphore::new(1)),
             });
             insert(&mut owners, key, Rc::downgrade(&owner), |it| it.strong_count() > 0);
@@ -269,7 +300,7 @@ impl Share {
         if !self.owner.borrow().is_strangers {
             self.give_to(OwnerKey::Strangers);
         }
-        self.owner.borrow().streams.load(Relaxed) <= STRANGERS_STREAMS_MAX
+        self.owner.borrow().totals.streams.load(Relaxed) <= STRANGERS_STREAMS_MAX
             || !is_stream && self.streams.get() <= STRANGER_CALLS_MIN
     }
 
@@ -278,8 +309,8 @@ impl Share {
         let old = self.owner.replace(Rc::clone(&new));
         let weight = if new.is_strangers { STRANGERS_WEIGHT } else { 1 };
         self.accounts.map(|account| account.give_to(new.id, weight));
-        old.streams.fetch_sub(self.streams.get(), Relaxed);
-        new.streams.fetch_add(self.streams.get(), Relaxed);
+        old.totals.streams.fetch_sub(self.streams.get(), Relaxed);
+        new.totals.streams.fetch_add(self.streams.get(), Relaxed);
     }
 
     /// Records that the connection has `open` streams. Returns those of its owner, on all cores.
@@ -288,9 +319,9 @@ impl Share {
         let owner = self.owner.borrow();
         if before != open {
             // Wraps around for a decrease.
-            owner.streams.fetch_add(open.wrapping_sub(before), Relaxed);
+            owner.totals.streams.fetch_add(open.wrapping_sub(before), Relaxed);
         }
-        owner.streams.load(Relaxed)
+        owner.totals.streams.load(Relaxed)
     }
 
     /// Waits until no other write of the owner keeps values that are not charged yet.
@@ -306,9 +337,9 @@ impl Share {
         let take = async |spare: Arc<Semaphore>| {
             spare.acquire_many_owned(bytes as u32).await.expect("it is never closed")
         };
-        let of_owner = take(Arc::clone(&self.owner().spare)).await;
-        let of_core = take(Arc::clone(&self.shares.spare)).await;
-        Spare { _of_owner: of_owner, _of_core: of_core }
+        let of_owner = take(Arc::clone(&self.owner().totals.spare)).await;
+        let of_member = take(Arc::clone(&self.shares.member.spare)).await;
+        Spare { _of_owner: of_owner, _of_member: of_member }
     }
 
     /// The part of the owner's window that `work` takes, or `None` if no window applies.

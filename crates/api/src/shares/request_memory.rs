@@ -1,135 +1,281 @@
-//! Bounds the request bytes that all connections of a core hold, from a request's first byte until
-//! its call ends. A request that exceeds its connection's [share](crate::shares) is rejected.
+//! Bounds the request bytes that a member's connections hold, from a request's first byte until its
+//! call ends. A request that exceeds its connection's [share](crate::shares) waits, and is not read
+//! meanwhile. It holds nothing of this memory while it waits, so waiting requests cannot block each
+//! other. What has arrived of it counts toward its connection, and it is rejected only if that has no
+//! room.
 //!
 //! A partially received request that has made little progress for a while is *evicted* (rejected)
-//! to make room for another. Otherwise a client that starts requests and never finishes them could
+//! if another one waits. Otherwise a client that starts requests and never finishes them could
 //! prevent others at its address from sending large ones.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use crate::shares::{Charge, Share};
+use futures_channel::oneshot;
+
+use crate::shares::{Charge, Share, Shares};
 use crate::status::{Code, Status};
 
 /// A request that receives less than this within `pause_max` may be evicted.
 const PROGRESS_BYTES: usize = 64 << 10;
 
-/// A call's memory up to this size is covered by the limit on streams.
+/// A call's memory up to this size is counted with its stream.
 pub const UNCHARGED_BYTES: usize = 4 << 10;
 
 const EXHAUSTED: Status = Status::fixed(Code::ResourceExhausted, "etcdserver: too many requests");
 
-/// A core's partially received requests.
-pub(crate) struct PartialRequests {
+/// A core's requests that are partially received, or wait.
+pub(crate) struct Requests {
+    shares: Rc<Shares>,
     pause_max: Duration,
     /// Ordered by last progress, oldest first.
-    entries: RefCell<BTreeMap<u64, Entry>>,
-    next: Cell<u64>,
+    partial: RefCell<BTreeMap<u64, Entry>>,
+    /// In the order of their arrival. The limit on streams bounds them.
+    waiting: RefCell<BTreeMap<u64, Waiter>>,
+    /// Wakes the task that calls [`Requests::serve`].
+    pub(super) server: Cell<Option<Waker>>,
+    /// Whether that task repeats the call periodically.
+    is_watched: Cell<bool>,
 }
 
 struct Entry {
     charge: Charge,
-    received_bytes: usize,
     /// When the request last grew by [`PROGRESS_BYTES`].
     progressed_at: Instant,
-    /// `received_bytes` at that time.
-    progressed_bytes: usize,
+    /// The bytes that it has received since.
+    received_bytes: usize,
     /// Wakes the task that waits for the rest of the request.
     waker: Option<Waker>,
 }
 
-impl PartialRequests {
-    /// A request may be evicted if it grows by less than 64 KiB in `pause_max`.
-    pub(crate) fn new(pause_max: Duration) -> PartialRequests {
-        PartialRequests { pause_max, entries: RefCell::default(), next: Cell::new(0) }
+struct Waiter {
+    share: Rc<Share>,
+    bytes: usize,
+    served: oneshot::Sender<Charge>,
+}
+
+/// Dequeues a waiting request if it is cancelled.
+struct WaitGuard<'a> {
+    all: &'a Requests,
+    number: u64,
+}
+
+impl Share {
+    /// Charges the connection for `bytes` that one of its calls holds. Fails if that exceeds its share.
+    #[inline]
+    pub(super) fn hold(&self, bytes: usize) -> Result<Option<Charge>, Status> {
+        if bytes <= UNCHARGED_BYTES {
+            return Ok(None);
+        }
+        let mut charge = self.accounts.connections.charge();
+        if charge.resize(bytes) { Ok(Some(charge)) } else { Err(EXHAUSTED) }
     }
 
-    /// Grows `charge` by `bytes`, evicting stalled requests as necessary. Empties it on failure.
-    pub(crate) fn grow(&self, charge: &mut Charge, bytes: usize) -> Result<(), Status> {
-        // A request gets the same share whether it arrives whole or in parts.
-        let bytes = charge.amount() + bytes;
-        charge.resize(0);
-        while !charge.resize(bytes) {
-            let mut entries = self.entries.borrow_mut();
-            let oldest = entries.first_entry().ok_or(EXHAUSTED)?;
-            if oldest.get().progressed_at.elapsed() < self.pause_max {
-                return Err(EXHAUSTED);
+    /// Charges a request without checking the share.
+    pub(super) fn charge_request(&self, bytes: usize) -> Charge {
+        let mut charge = self.accounts.requests.charge();
+        charge.set(bytes);
+        charge
+    }
+
+    /// Whether a request may take `bytes` without waiting. It does not overtake the earlier requests
+    /// of its connection.
+    fn admits_request(&self, bytes: usize) -> bool {
+        bytes <= UNCHARGED_BYTES
+            || self.waiting_requests.get() == 0 && self.accounts.requests.may_proceed(bytes)
+    }
+}
+
+impl Requests {
+    /// A request may be evicted if it grows by less than 64 KiB in `pause_max`.
+    pub(super) fn new(shares: Rc<Shares>, pause_max: Duration) -> Requests {
+        Requests {
+            shares,
+            pause_max,
+            partial: RefCell::default(),
+            waiting: RefCell::default(),
+            server: Cell::new(None),
+            is_watched: Cell::new(false),
+        }
+    }
+
+    pub(super) fn wake_server(&self) {
+        if let Some(waker) = self.server.take() {
+            waker.wake();
+        }
+    }
+
+    /// Evicts stalled requests if any core has one that waits, and admits those that now fit. `waker`
+    /// is woken when memory is released. Returns whether this must also be repeated periodically.
+    pub(super) fn serve(&self, waker: &Waker) -> bool {
+        let has_evicted =
+            self.shares.member.waiting_cores.load(Relaxed) > 0 && self.evict_stalled();
+        let mut numbers: Vec<u64> = self.waiting.borrow().keys().copied().collect();
+        if !numbers.is_empty() {
+            self.shares.pools.requests.wake_on_release(waker);
+        }
+        // Those that have queued with the evicted ones will probably stall too. A later request must
+        // not wait for each of them to do so.
+        if has_evicted {
+            numbers.reverse();
+        }
+        let mut blocked = HashSet::new();
+        for number in numbers {
+            let waiting = self.waiting.borrow();
+            let Waiter { share, bytes, .. } = &waiting[&number];
+            if blocked.contains(&share.number) || !share.accounts.requests.may_proceed(*bytes) {
+                blocked.insert(share.number);
+                continue;
             }
+            drop(waiting);
+            let Waiter { share, bytes, served } = self.dequeue(number).expect("it was just seen");
+            served.send(share.charge_request(bytes)).expect("dropped requests leave the queue");
+        }
+        self.is_watched.set(!self.partial.borrow().is_empty());
+        self.is_watched.get()
+    }
+
+    fn watch_for_stalls(&self) {
+        if !self.is_watched.get() {
+            self.wake_server();
+        }
+    }
+
+    pub(super) fn pause_max(&self) -> Duration {
+        self.pause_max
+    }
+
+    /// Returns whether there were any.
+    fn evict_stalled(&self) -> bool {
+        let mut partial = self.partial.borrow_mut();
+        let count = partial.len();
+        while let Some(oldest) = partial.first_entry()
+            && oldest.get().progressed_at.elapsed() >= self.pause_max
+        {
             if let Some(waker) = oldest.remove().waker {
                 waker.wake();
             }
         }
-        Ok(())
+        partial.len() < count
+    }
+
+    /// Waits until `share` has room for `bytes`. It is charged for `held_bytes` meanwhile.
+    async fn wait(
+        &self,
+        share: &Rc<Share>,
+        bytes: usize,
+        held_bytes: usize,
+    ) -> Result<Charge, Status> {
+        let _held = share.hold(held_bytes)?;
+        let guard = WaitGuard { all: self, number: self.shares.number() };
+        let (served, charge) = oneshot::channel();
+        let waiter = Waiter { share: Rc::clone(share), bytes, served };
+        self.enqueue(guard.number, waiter);
+        Ok(charge.await.expect("a request waits until it is served or dropped"))
+    }
+
+    fn enqueue(&self, number: u64, waiter: Waiter) {
+        let mut waiting = self.waiting.borrow_mut();
+        if waiting.is_empty() {
+            self.shares.member.waiting_cores.fetch_add(1, Relaxed);
+        }
+        waiter.share.waiting_requests.update(|count| count + 1);
+        waiting.insert(number, waiter);
+        self.wake_server();
+    }
+
+    fn dequeue(&self, number: u64) -> Option<Waiter> {
+        let mut waiting = self.waiting.borrow_mut();
+        let waiter = waiting.remove(&number)?;
+        waiter.share.waiting_requests.update(|count| count - 1);
+        if waiting.is_empty() {
+            self.shares.member.waiting_cores.fetch_sub(1, Relaxed);
+        }
+        Some(waiter)
+    }
+}
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        if self.all.dequeue(self.number).is_some() {
+            // The next request of its connection may be smaller.
+            self.all.wake_server();
+        }
     }
 }
 
 /// The charge for a request that is being received, released on drop. The default is unlimited.
 #[derive(Default)]
 pub struct PartialRequest {
-    charged_to: Option<(Rc<PartialRequests>, Rc<Share>)>,
-    /// Key in `entries`; `None` while nothing is charged.
+    charged_to: Option<(Rc<Requests>, Rc<Share>)>,
+    /// The key in `Requests::partial`; `None` while nothing is charged.
     number: Option<u64>,
 }
 
 impl PartialRequest {
-    pub(crate) fn new(all: &Rc<PartialRequests>, share: &Rc<Share>) -> PartialRequest {
+    pub(super) fn new(all: &Rc<Requests>, share: &Rc<Share>) -> PartialRequest {
         PartialRequest { charged_to: Some((Rc::clone(all), Rc::clone(share))), number: None }
     }
 
-    /// Charges `bytes` more. Fails if that exceeds the share, or this request was evicted.
-    pub fn add(&mut self, bytes: usize) -> Result<(), Status> {
-        self.add_buffered(bytes, bytes)
-    }
-
-    /// Like [`PartialRequest::add`], for `len` received bytes that made a buffer grow by `bytes`.
-    pub fn add_buffered(&mut self, len: usize, bytes: usize) -> Result<(), Status> {
-        let Some((all, share)) = &self.charged_to else { return Ok(()) };
-        if len == 0 {
+    /// Changes the charge to `bytes`, and waits if that exceeds the share. `held_bytes` is what the
+    /// request takes meanwhile. Fails if the connection has no room for that.
+    pub async fn reserve(&mut self, bytes: usize, held_bytes: usize) -> Result<(), Status> {
+        if self.try_reserve(bytes) {
             return Ok(());
         }
-        let own = self.number.take();
-        let mut entry = match own {
-            Some(number) => all.entries.borrow_mut().remove(&number).ok_or(EXHAUSTED)?,
-            None => Entry {
-                charge: share.accounts.requests.charge(),
-                received_bytes: 0,
-                progressed_at: Instant::now(),
-                progressed_bytes: 0,
-                waker: None,
-            },
-        };
-        if bytes > 0 {
-            all.grow(&mut entry.charge, bytes)?;
-        }
-        entry.received_bytes += len;
-        // Keep the position in the eviction order unless the request has made progress.
-        let has_progressed = entry.received_bytes >= entry.progressed_bytes + PROGRESS_BYTES;
-        let number = match own {
-            Some(number) if !has_progressed => number,
-            _ => {
-                entry.progressed_at = Instant::now();
-                entry.progressed_bytes = entry.received_bytes;
-                all.next.replace(all.next.get() + 1)
-            }
-        };
-        all.entries.borrow_mut().insert(number, entry);
-        self.number = Some(number);
+        let (all, share) = self.charged_to.clone().expect("an unlimited request never waits");
+        let charge = Box::pin(all.wait(&share, bytes, held_bytes)).await?;
+        self.set_charge(&all, charge);
         Ok(())
     }
 
-    /// Charges a buffer that stays while its call does something else, and so cannot be evicted.
-    pub fn hold(&self, bytes: usize) -> Result<Option<Charge>, Status> {
-        let Some((all, share)) = &self.charged_to else { return Ok(None) };
-        if bytes <= UNCHARGED_BYTES {
-            return Ok(None);
+    /// Like [`PartialRequest::reserve`], but releases the charge and returns false instead of waiting.
+    pub fn try_reserve(&mut self, bytes: usize) -> bool {
+        // A request gets the same share whether it arrives whole or in parts.
+        self.release();
+        let Some((all, share)) = self.charged_to.clone() else { return true };
+        if !share.admits_request(bytes) {
+            return false;
         }
-        let mut charge = share.accounts.requests.charge();
-        all.grow(&mut charge, bytes).map(|()| Some(charge))
+        if bytes > UNCHARGED_BYTES {
+            self.set_charge(&all, share.charge_request(bytes));
+        }
+        true
+    }
+
+    fn set_charge(&mut self, all: &Requests, charge: Charge) {
+        let number = all.shares.number();
+        let entry = Entry { charge, progressed_at: Instant::now(), received_bytes: 0, waker: None };
+        all.partial.borrow_mut().insert(number, entry);
+        self.number = Some(number);
+    }
+
+    /// Records that `len` more bytes have arrived. Fails if the request was evicted.
+    pub fn received(&mut self, len: usize) -> Result<(), Status> {
+        let (Some((all, _)), Some(number)) = (self.charged_to.clone(), self.number) else {
+            return Ok(());
+        };
+        let mut partial = all.partial.borrow_mut();
+        let entry = partial.get_mut(&number).ok_or(EXHAUSTED)?;
+        entry.received_bytes += len;
+        if entry.received_bytes >= PROGRESS_BYTES {
+            let Entry { charge, .. } = partial.remove(&number).expect("it was just seen");
+            drop(partial);
+            self.set_charge(&all, charge);
+        }
+        Ok(())
+    }
+
+    /// Charges the connection for a buffer that stays while its call does something else.
+    pub fn hold(&self, bytes: usize) -> Result<Option<Charge>, Status> {
+        let Some((_, share)) = &self.charged_to else { return Ok(None) };
+        share.hold(bytes)
     }
 
     /// Waits for `more`, the next part of the request. Fails if it is evicted in the meantime.
@@ -142,10 +288,11 @@ impl PartialRequest {
             let (Some((all, _)), Some(number)) = (&self.charged_to, self.number) else {
                 return Poll::Pending;
             };
-            match all.entries.borrow_mut().get_mut(&number) {
+            match all.partial.borrow_mut().get_mut(&number) {
                 Some(entry) => entry.waker = Some(cx.waker().clone()),
                 None => return Poll::Ready(Err(EXHAUSTED)),
             }
+            all.watch_for_stalls();
             Poll::Pending
         })
         .await
@@ -156,7 +303,7 @@ impl PartialRequest {
         if let Some(number) = self.number.take()
             && let Some((all, _)) = &self.charged_to
         {
-            all.entries.borrow_mut().remove(&number);
+            all.partial.borrow_mut().remove(&number);
         }
     }
 }

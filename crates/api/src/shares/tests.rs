@@ -13,7 +13,7 @@ use crate::Caller;
 use crate::tests::double::World;
 
 fn shares() -> Rc<Shares> {
-    Shares::new(Arc::default(), Pools { responses: 1000, requests: 1000, buffers: 1000 })
+    Shares::new(MemberShares::new(Pools { responses: 1000, requests: 1000, connections: 1000 }, 1))
 }
 
 fn from(shares: &Rc<Shares>, host: u8) -> Rc<Share> {
@@ -40,8 +40,8 @@ fn a_user_leaves_a_quarter_however_many_connections_and_addresses_it_has() {
         fill(&share)
     };
     let charges: Vec<_> = (1..50).map(of_user).collect();
-    assert_eq!((charges[0].amount(), shares.pools.requests.held()), (500, 751));
-    assert_eq!(fill(&from(&shares, 1)).amount(), 125, "the address holds nothing");
+    assert_eq!((charges[0].amount(), shares.pools.requests.held()), (667, 751));
+    assert_eq!(fill(&from(&shares, 1)).amount(), 166, "the address holds nothing");
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn a_connection_takes_what_it_holds_to_its_first_user_only() {
         other.identify(&user.into());
         (other.accounts.requests.held_by_owner(), other.set_streams(0))
     });
-    assert_eq!(others, [(500, 7), (0, 0)]);
+    assert_eq!(others, [(667, 7), (0, 0)]);
     drop(charge);
     assert_eq!(shares.pools.requests.held(), 0);
 }
@@ -149,8 +149,10 @@ fn the_window_applies_only_while_several_owners_are_active() {
 
 #[test]
 fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
-    let shares =
-        Shares::new(Arc::default(), Pools { responses: 64 << 20, requests: 0, buffers: 0 });
+    let shares = Shares::new(MemberShares::new(
+        Pools { responses: 64 << 20, requests: 0, connections: 0 },
+        1,
+    ));
     for owner in [1, 2] {
         shares.member.contention.report(owner, false, 0);
     }

@@ -446,7 +446,8 @@ fn unbounded_lists_wait_for_memory() {
         "etcdserverpb.Auth/RoleList",
     ] {
         let other = memory.account();
-        let held = futures_lite::future::block_on(other.reserve(ReadLimits::RANGE.bytes + 1));
+        let held = futures_lite::future::block_on(other.reserve(1));
+        let held = held.start_sending(ReadLimits::RANGE.bytes + 1);
         let caller = Caller { memory: memory.account(), ..Caller::default() };
         let call = world.start_as(caller, path, Bytes::new());
         assert_eq!(world.outcome(&call), None, "{path}");

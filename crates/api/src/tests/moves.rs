@@ -104,7 +104,6 @@ impl Core {
     fn new(id: u16) -> Core {
         let mut world = World::new();
         world.model.is_paused = true;
-        world.queue.publish(|view| view.may_move_watchers = true);
         // A few unread responses make the hub defer requests.
         let config = HubConfig { waiting_bytes_max: 40, ..HubConfig::default() };
         Core { world, hub: Hub::new(CoreId(id), config), reads: Vec::new() }

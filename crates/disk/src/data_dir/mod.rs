@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cored_config::{Config, MEMBER_DIR, Url};
+use cored_config::{Config, LANES_DEFAULT, MEMBER_DIR, Url};
 use cored_engine::checkpoint_format::last_version;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_proto::etcdserverpb as pb;
@@ -31,10 +31,6 @@ use crate::file_system::{FileSystem as _, OsFileSystem};
 use identity::IDENTITY_NEW;
 
 pub use identity::{IDENTITY, Identity, read_identity, write};
-
-/// The default lane count. It is the same on all members and never changes, so it cannot depend on
-/// the core count. It lets 32 cores write, and lanes without keys cost next to nothing.
-const LANES_DEFAULT: u16 = 32;
 
 /// The lock file in `member`. It holds the ID of the last process that has locked it.
 pub const LOCK: &str = "lock";

@@ -23,10 +23,6 @@ use crate::Error;
 use crate::data_dir::identity::{self, IDENTITY, Identity};
 use crate::file_system::FileSystem;
 
-/// Memory that recovery needs on top of the versions, capped at the size of the versions
-/// themselves.
-const RECOVERY_OVERHEAD_BYTES: u64 = 128 << 20;
-
 /// A rewrite waits for the disk whenever this much is queued.
 const REWRITE_QUEUE_BYTES: usize = 4 << 20;
 
@@ -354,7 +350,7 @@ impl VersionsMemory {
     }
 
     fn needed(&self, versions: u64) -> u64 {
-        self.index + versions + versions.min(RECOVERY_OVERHEAD_BYTES)
+        cored_engine::memory::memory_to_start(self.index, versions)
     }
 
     fn check(self) -> Result<(), Error> {

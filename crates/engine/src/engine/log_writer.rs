@@ -227,6 +227,10 @@ impl LogWriter {
         let lane = group.lane();
         let mut out = Output::default();
         group.drain(&mut out);
+        let memory = &core.order.usage().memory;
+        out.behind.retain(|to| !memory.leaves_behind(*to));
+        out.messages
+            .retain(|message| message.entries.is_empty() || !memory.leaves_behind(message.to));
         let kept = group.evicted_index();
         for to in out.behind.drain(..) {
             fx.peers.push((to, PeerMessage::NeedsCheckpoint { lane, kept }));

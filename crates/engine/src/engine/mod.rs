@@ -100,7 +100,7 @@ pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, R
 pub use stats::CoreStats;
 pub use turn::{
     Application, BackgroundWork, CheckpointBuild, Decision, Effect, Effects, EngineSettings, Input,
-    Invitation, LogEvent, MembershipChange, Memory, Pressure, Setup, Step, ValueReadId,
+    Invitation, LogEvent, MembershipChange, Setup, Step, ValueReadId,
 };
 
 /// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
@@ -180,6 +180,7 @@ impl Engine {
         } else {
             None
         };
+        let budgets = settings.order.usage().watch_budgets(&settings.hub, setup.cores);
         Engine {
             coordinator,
             applier: Applier::new(&mut core, committed),
@@ -187,7 +188,7 @@ impl Engine {
             work: WorkQueue::default(),
             transactions: CrossShardTransactions::default(),
             reads: ShardedReads::default(),
-            watches: Watches::new(Hub::new(core.id, settings.hub)),
+            watches: Watches::new(Hub::sharing(core.id, settings.hub, budgets)),
             queries: ShardsQueries::default(),
             backpressure: Backpressure::default(),
             garbage: GarbageCollection::new(has_garbage),
@@ -207,12 +208,6 @@ impl Engine {
     /// watermark (R11).
     pub fn begin(&mut self) {
         self.core.begin_turn();
-    }
-
-    /// Whether watch streams may move between cores. Moved watchers bypass the receiving core's
-    /// limit, so moves are allowed only while all of the member's watchers would fit on one core.
-    pub fn may_move_watchers(&self) -> bool {
-        self.core.order.activity().watchers() <= self.watches.hub.config().watchers_max
     }
 
     /// Handles one input of the current turn.
@@ -568,7 +563,7 @@ impl Engine {
             coordinator.revoke_leases(&mut self.core, fx);
             coordinator.members.proceed(&mut self.core, fx);
             coordinator.balance(&mut self.core, fx);
-            coordinator.checkpoint.begin_if_requested(&mut self.core, fx);
+            coordinator.checkpoint.begin_if_urgent(&mut self.core, fx);
         }
         self.queries.process_next(&mut self.core, fx);
         self.garbage.collect(&mut self.core, fx);

@@ -34,9 +34,6 @@ pub(super) struct Watches {
     /// Stream inputs that arrived before this core could serve clients.
     early: Vec<(StreamId, WatchInput)>,
     registered: BTreeMap<WatcherId, Registration>,
-    /// The hub's number of watchers, as last added to the total of all cores. A watcher with long
-    /// keys counts as several.
-    published_weight: usize,
 }
 
 /// Where a watcher was registered.
@@ -52,7 +49,7 @@ fn hub_now(core: &Core, watermark: Revision) -> Now {
 
 impl Watches {
     pub(super) fn new(hub: Hub) -> Watches {
-        Watches { hub, early: Vec::new(), registered: BTreeMap::new(), published_weight: 0 }
+        Watches { hub, early: Vec::new(), registered: BTreeMap::new() }
     }
 
     /// Passes the shards' events to the hub. If too many deliveries are queued, an event with many
@@ -149,11 +146,6 @@ impl Watches {
         if self.hub.has_streams_to_suspend() {
             self.suspend(core, reads, fx);
         }
-        let weight = self.hub.watchers_weight();
-        if weight != self.published_weight {
-            core.order.activity().change_watchers(self.published_weight, weight);
-            self.published_weight = weight;
-        }
         core.want_turn_if(self.hub.is_out_of_budget());
     }
 
@@ -182,7 +174,7 @@ impl Watches {
         let mut actions = Vec::new();
         match read {
             WatcherRead::History(events, next) => {
-                self.hub.set_spare_memory_bytes(core.order.usage().spare_memory_bytes());
+                self.hub.set_spare_memory_bytes(core.order.usage().memory.spare_bytes());
                 self.hub.history(watcher, events, next, &mut actions);
             }
             WatcherRead::Registered(events) => self.hub.registered(watcher, events, &mut actions),

@@ -12,25 +12,12 @@ pub struct Activity {
     has_ticked: Box<[AtomicBool]>,
     /// The core that owns all keys, or `usize::MAX` while the range map has several ranges.
     pub core_with_keys: Arc<AtomicUsize>,
-    /// The number of watchers on all cores, weighted as for `HubConfig::watchers_max`: a watcher
-    /// with long keys counts as several.
-    watchers: AtomicUsize,
 }
 
 impl Activity {
     pub fn new(cores: u16) -> Activity {
         let has_ticked = (0..cores).map(|_| AtomicBool::new(false)).collect();
-        Activity { has_ticked, core_with_keys: Arc::default(), watchers: AtomicUsize::new(0) }
-    }
-
-    pub fn watchers(&self) -> usize {
-        self.watchers.load(Relaxed)
-    }
-
-    /// Updates one core's share of the watchers' total weight from `before` to `now`.
-    pub fn change_watchers(&self, before: usize, now: usize) {
-        // For a decrease, the difference wraps around, and adding it subtracts.
-        self.watchers.fetch_add(now.wrapping_sub(before), Relaxed);
+        Activity { has_ticked, core_with_keys: Arc::default() }
     }
 
     pub fn note_tick(&self, core: CoreId) {

@@ -1,13 +1,13 @@
 //! The store's total bytes in use, which is checked against the quota. Each core reports its
-//! changes at the end of a turn. The member's memory budget is published here too.
-//!
-//! The *index* is the part of a checkpoint that stays in memory.
+//! changes at the end of a turn.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 use cored_store::tenants::MeterTable;
+use cored_store::watch::{HubConfig, WatchBudgets};
 
+use super::memory_use::MemoryUse;
 use super::pins::Pins;
 
 /// The member's use of space and memory, which all cores update and all connections read. Aligned
@@ -19,10 +19,8 @@ pub struct Usage {
     bytes: AtomicI64,
     /// Negative if there is no quota.
     quota_bytes: AtomicI64,
-    /// See [`Usage::spare_memory_bytes`].
-    spare_memory_bytes: AtomicU64,
-    is_memory_full: AtomicBool,
-    index_bytes_max: AtomicU64,
+    pub memory: MemoryUse,
+    watch_budgets: OnceLock<WatchBudgets>,
     /// How much of its limits each user and prefix has used.
     pub meters: MeterTable,
     pub(super) pins: Arc<Pins>,
@@ -33,9 +31,8 @@ impl Default for Usage {
         Usage {
             bytes: 0.into(),
             quota_bytes: (-1).into(),
-            spare_memory_bytes: u64::MAX.into(),
-            is_memory_full: false.into(),
-            index_bytes_max: u64::MAX.into(),
+            memory: MemoryUse::default(),
+            watch_budgets: OnceLock::new(),
             meters: MeterTable::default(),
             pins: Arc::default(),
         }
@@ -59,59 +56,11 @@ impl Usage {
         self.pins.make_space(wanted, self.quota_bytes.load(Relaxed))
     }
 
-    /// Whether memory pressure is high, so that the cores must free as much old state as they can.
-    pub fn is_short_of_memory(&self) -> bool {
-        self.spare_memory_bytes() == 0
-    }
-
-    /// The memory that is left until this member is full, or 0 while memory pressure is high.
-    pub fn spare_memory_bytes(&self) -> u64 {
-        self.spare_memory_bytes.load(Relaxed)
-    }
-
-    pub fn set_spare_memory_bytes(&self, bytes: u64) {
-        self.spare_memory_bytes.store(bytes, Relaxed);
-    }
-
-    /// The value for `Limits::deleted_key_bytes`, which bounds the memory of a request's range
-    /// deletions.
-    ///
-    /// A deletion holds two copies of its keys. Those copies and the index may together take three
-    /// quarters of the memory that the smallest member has beyond its fixed needs. That memory is
-    /// `2 × index_bytes_max`. The value is the right side of the second line:
-    ///
-    /// ```text
-    /// 2 × key bytes + index bytes      ≤  1.5  × index_bytes_max
-    ///     key bytes + index bytes / 2  ≤  0.75 × index_bytes_max
-    /// ```
-    pub fn deleted_key_bytes(&self) -> usize {
-        (self.index_bytes_max.load(Relaxed) / 4 * 3) as usize
-    }
-
-    /// The memory that one kind of control state, such as users and roles, may take. Every core has
-    /// a copy, and a checkpoint makes several more, so the limit is only 1/8 of `index_bytes_max`.
-    pub fn control_bytes_max(&self) -> usize {
-        (self.index_bytes_max.load(Relaxed) / 8) as usize
-    }
-
-    /// The limit on the index's size: the lowest among the members whose limits this member knows.
-    /// `u64::MAX` until it is set.
-    pub fn index_bytes_max(&self) -> u64 {
-        self.index_bytes_max.load(Relaxed)
-    }
-
-    pub fn set_index_bytes_max(&self, bytes: u64) {
-        self.index_bytes_max.store(bytes, Relaxed);
-    }
-
-    /// Whether this member's memory is full. This flag rejects no writes by itself. It leads to a
-    /// `NOSPACE` alarm, which does.
-    pub fn is_memory_full(&self) -> bool {
-        self.is_memory_full.load(Relaxed)
-    }
-
-    pub fn set_memory_full(&self, is_full: bool) {
-        self.is_memory_full.store(is_full, Relaxed);
+    /// What the cores' hubs share. All pass the same arguments.
+    pub(crate) fn watch_budgets(&self, config: &HubConfig, cores: u16) -> &WatchBudgets {
+        let HubConfig { responses_bytes_max, watchers_max, .. } = *config;
+        self.watch_budgets
+            .get_or_init(|| WatchBudgets::new(responses_bytes_max, watchers_max, cores.into()))
     }
 
     /// Whether the bytes in use exceed half of the quota. False if there is no quota.

@@ -79,9 +79,13 @@ fn call_with_message<C: Service>(
             return 0;
         }
     };
+    let large = held.map(|held| Box::new((call.memory.partial_request(), held)));
     let receive = async move |len_max| {
-        drop(held);
         check_size(len_bytes, len_max)?;
+        if let Some(large) = large {
+            let (mut request, _held) = *large;
+            Box::pin(request.reserve(len_bytes, 0)).await?;
+        }
         meters.of(method).received.add(1);
         Ok(message)
     };

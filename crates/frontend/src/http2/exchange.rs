@@ -11,7 +11,7 @@ use cored_api::status::Status;
 use cored_http2::{End, Head, NewRequest, Reason, StreamReset, TIMEOUT_HEADER};
 use http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use http::{Method as Verb, Request, Response, Uri, Version};
-use http_body::{Body as HttpBody, Frame};
+use http_body::{Body as HttpBody, Frame, SizeHint};
 
 use super::Wire;
 use crate::body::Body;
@@ -191,5 +191,11 @@ impl HttpBody for RequestBody {
         let Exchange { wire, id, .. } = &self.exchange;
         let data = ready!(wire.with(|connection| connection.poll_data(*id, cx)));
         Poll::Ready(data.transpose().map(|data| data.map(Frame::data)))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let Exchange { wire, id, .. } = &self.exchange;
+        let bytes_left = wire.connection.borrow().body_bytes_left(*id);
+        bytes_left.map(SizeHint::with_exact).unwrap_or_default()
     }
 }

@@ -64,6 +64,12 @@ const STREAM_BYTES_MAX: u32 = 256 << 10;
 
 const CONNECTION_BYTES_MAX: u32 = 4 << 20;
 
+/// Calls add data to the output only up to this size. More is added once the socket has accepted that,
+/// and only if the connection has room for [`FULL_OUTPUT_BYTES`]. A client that does not read thus
+/// leaves its responses where their reservations cover them.
+const FIRST_OUTPUT_BYTES: usize = 8 << 10;
+const FULL_OUTPUT_BYTES: usize = 256 << 10;
+
 /// Stop reading from a client while this much output is pending for it.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 
@@ -95,12 +101,17 @@ impl Wire {
         let limits = PeerLimits {
             streams_max: front.config.limits.streams_max,
             head_bytes_max: HEAD_BYTES_MAX,
+            first_stream_bytes_max: front
+                .config
+                .limits
+                .first_window_bytes
+                .min(STREAM_BYTES_MAX / 2),
             stream_bytes_max: STREAM_BYTES_MAX,
             connection_bytes_max: CONNECTION_BYTES_MAX,
             ping_interval_min: front.config.limits.ping_interval_min,
         };
         let streaming = StreamingCalls::default();
-        let connection = match resumed {
+        let mut connection = match resumed {
             Some(moved) => {
                 share(&origin.memory).restore_owner(moved.owner);
                 streaming.suspended.replace(moved.calls);
@@ -108,6 +119,7 @@ impl Wire {
             }
             None => Connection::server(limits),
         };
+        connection.limit_output(Some(FIRST_OUTPUT_BYTES));
         Rc::new(Wire {
             connection: RefCell::new(connection),
             buffers: Rc::clone(&front.buffers),
@@ -180,7 +192,6 @@ pub(super) async fn serve<C: Service>(
         stays_until: now,
         failed_moves: 0,
         unread: None,
-        is_charge_due: false,
         streams: 0,
         spare_streams: 0,
         has_rejected: false,
@@ -214,8 +225,6 @@ struct Driver<'a, C> {
     failed_moves: u32,
     /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
-    /// The buffers exceed their charge. The next poll charges what the calls have not read by then.
-    is_charge_due: bool,
     /// How many of the core's open streams belong to this connection.
     streams: usize,
     /// How many more streams this connection may open before its limit is recomputed.
@@ -277,8 +286,7 @@ impl<C: Service> Driver<'_, C> {
             if let Some(moves) = self.try_move() {
                 return Poll::Ready(Ok(moves));
             }
-            // The calls have had no chance to read what has just been received.
-            let may_read = self.account(!has_received && self.unstarted.is_empty())?;
+            let may_read = self.account();
             if !may_read || !self.unstarted.is_empty() || self.moving.is_some() {
                 break;
             }
@@ -288,7 +296,7 @@ impl<C: Service> Driver<'_, C> {
                 ReadOutcome::End => return Poll::Ready(Ok(Outcome::Closed)),
             }
         }
-        if self.calls_left == 0 || self.is_charge_due {
+        if self.calls_left == 0 {
             cx.waker().wake_by_ref();
         }
         self.wire.sender.set(waker.or_else(|| Some(cx.waker().clone())));
@@ -301,27 +309,20 @@ impl<C: Service> Driver<'_, C> {
         self.calls_left = self.calls_left.saturating_sub(1 + bytes / BYTES_PER_CALL);
     }
 
-    /// Updates what the connection holds of the streams and, with `checks_buffers`, of the memory.
-    /// Returns false if its output is backed up.
-    fn account(&mut self, checks_buffers: bool) -> Result<bool, CloseReason> {
+    /// Updates what the connection holds of the streams and of the memory. Returns false if its output
+    /// is backed up.
+    fn account(&mut self) -> bool {
         let mut connection = self.wire.connection.borrow_mut();
         let before = std::mem::replace(&mut self.streams, connection.open_streams());
         let owned = share(&self.origin.memory).set_streams(self.streams);
         self.spare_streams = self.front.streams.change(before, self.streams, owned) - self.streams;
         let waiting_bytes = connection.output().len() + self.socket.output_bytes();
-        let footprint = &self.origin.footprint;
-        let socket_bytes = self.socket.buffer_bytes();
-        let bytes = connection.buffer_bytes() + socket_bytes;
         let table_bytes = self.wire.parked.memory_bytes();
-        footprint.report(self.streams, connection.memory_bytes() + table_bytes + socket_bytes);
+        let bytes = connection.memory_bytes() + table_bytes + self.socket.buffer_bytes();
+        self.origin.footprint.report(self.streams, bytes);
         drop(connection);
         self.track_backlog(waiting_bytes);
-        // A smaller charge always succeeds.
-        self.is_charge_due = !checks_buffers && !footprint.covers(bytes);
-        if !self.is_charge_due {
-            footprint.charge_buffers(bytes)?;
-        }
-        Ok(waiting_bytes < WAITING_BYTES_MAX)
+        waiting_bytes < WAITING_BYTES_MAX
     }
 
     /// Does what is due, and sets the alarm for the rest. Any output wakes the task.
@@ -438,7 +439,13 @@ impl<C: Service> Driver<'_, C> {
                 return Ok(false);
             }
             let mut connection = self.wire.connection.borrow_mut();
-            connection.progress();
+            if connection.has_queued_data() {
+                if self.origin.footprint.has_room(FULL_OUTPUT_BYTES) {
+                    connection.limit_output(None);
+                }
+                connection.progress();
+                connection.limit_output(Some(FIRST_OUTPUT_BYTES));
+            }
             if connection.output().is_empty() {
                 self.wire.buffers.give(std::mem::take(connection.output()));
                 return Ok(true);

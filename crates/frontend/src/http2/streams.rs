@@ -1,6 +1,6 @@
 //! Limits the member's total number of open streams, since even an idle stream needs memory. No
-//! connection may have more streams than remain available to all others, and the connections
-//! of one owner are limited together, as in a `cored_store::pool::Pool`.
+//! connection may have more than twice the streams that remain available to all others, and the
+//! connections of one owner are limited together, as in a `cored_store::pool::Pool`.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -38,9 +38,9 @@ impl Streams {
         }
         let elsewhere = self.total.load(Relaxed) - self.published.get();
         let free = self.max.saturating_sub(open + elsewhere);
-        // After opening n more streams, the connection may hold at most what remains free
-        // (now + n <= free - n), and its owner three times that (owned + n <= 3 * (free - n)).
-        let connection_spare = free.saturating_sub(now) / 2;
+        // After opening n more streams, the connection may hold twice what remains free
+        // (now + n <= 2 * (free - n)), and its owner three times (owned + n <= 3 * (free - n)).
+        let connection_spare = (2 * free).saturating_sub(now) / 3;
         let owner_spare = (3 * free).saturating_sub(owned) / 4;
         (now + connection_spare.min(owner_spare)).max(STREAMS_MIN)
     }
@@ -51,32 +51,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_connection_takes_more_streams_than_it_leaves() {
-        let streams = Streams::new(1000, Arc::default());
-        assert_eq!(streams.change(0, 0, 0), 500);
-        assert_eq!(streams.change(0, 500, 500), 500, "the first one has its share");
-        assert_eq!(streams.change(0, 0, 0), 250);
-        assert_eq!(streams.change(0, 250, 250), 250);
-        assert_eq!(streams.change(0, 250, 250), 250);
+    fn no_connection_takes_more_than_twice_the_streams_that_it_leaves() {
+        let streams = Streams::new(900, Arc::default());
+        assert_eq!(streams.change(0, 0, 0), 600);
+        assert_eq!(streams.change(0, 600, 600), 600, "the first one has its share");
+        assert_eq!(streams.change(0, 0, 0), 200);
+        assert_eq!(streams.change(0, 200, 200), 200);
+        assert_eq!(streams.change(0, 100, 100), 100);
         assert_eq!(streams.change(0, 0, 0), STREAMS_MIN, "none are left");
-        assert_eq!(streams.change(500, 0, 0), 250, "the first one is closed");
-        assert_eq!(streams.change(250, 250, 250), 375);
+        assert_eq!(streams.change(600, 0, 0), 400, "the first one is closed");
+        assert_eq!(streams.change(200, 200, 200), 533);
     }
 
     #[test]
     fn an_owner_leaves_a_quarter_of_the_streams() {
         let streams = Streams::new(1000, Arc::default());
-        assert_eq!((streams.change(0, 500, 500), streams.change(0, 250, 750)), (500, 250));
-        assert_eq!((streams.change(0, 0, 750), streams.change(0, 0, 0)), (STREAMS_MIN, 125));
+        assert_eq!((streams.change(0, 666, 666), streams.change(0, 84, 750)), (666, 84));
+        assert_eq!((streams.change(0, 0, 750), streams.change(0, 0, 0)), (STREAMS_MIN, 166));
     }
 
     #[test]
     fn the_cores_share_one_limit() {
         let total = Arc::default();
-        let [first, second] = [0, 1].map(|_| Streams::new(100_000, Arc::clone(&total)));
-        assert_eq!(first.change(0, 50_000, 50_000), 50_000);
-        assert_eq!(second.change(0, 0, 0), 25_000);
-        first.change(50_000, 0, 0);
-        assert_eq!(second.change(0, 0, 0), 50_000);
+        let [first, second] = [0, 1].map(|_| Streams::new(90_000, Arc::clone(&total)));
+        assert_eq!(first.change(0, 60_000, 60_000), 60_000);
+        assert_eq!(second.change(0, 0, 0), 20_000);
+        first.change(60_000, 0, 0);
+        assert_eq!(second.change(0, 0, 0), 60_000);
     }
 }

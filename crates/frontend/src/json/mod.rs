@@ -265,7 +265,9 @@ impl<B: IncomingBody> ValueReader<B> {
                 return Ok(value);
             }
             match receiving::next_chunk(&mut self.body, &self.have.held, UNEXPECTED_EOF).await? {
-                Some(chunk) => self.have.append(&chunk, JSON_PER_MESSAGE * bytes_max)?,
+                Some(chunk) => {
+                    self.have.append(&chunk, &self.body, JSON_PER_MESSAGE * bytes_max).await?
+                }
                 None if self.have.bytes.is_empty() => return Ok(None),
                 None => return Err(UNEXPECTED_EOF),
             }

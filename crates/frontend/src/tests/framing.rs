@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use cored_api::shares::Shares;
 use cored_api::shares::response_memory::{Account, Memory};
+use cored_api::shares::{MemberShares, Pools, Shares};
 use cored_api::status::Status;
 use futures_lite::future::block_on;
 use http_body::{Body, Frame};
@@ -33,23 +33,21 @@ impl Body for ChunkedRequest {
 }
 
 fn memory(request_bytes: usize, pause_max: Duration) -> Memory {
-    Memory::new(
-        Shares::new(
-            Default::default(),
-            cored_api::shares::Pools { responses: 0, requests: request_bytes, buffers: 0 },
-        ),
-        Duration::MAX,
-        pause_max,
-    )
+    let sizes = Pools { responses: 0, requests: request_bytes, connections: 1 << 20 };
+    Memory::new(Shares::new(MemberShares::new(sizes, 1)), Duration::MAX, pause_max)
 }
 
 fn account(request_bytes: usize) -> Account {
     memory(request_bytes, Duration::MAX).account(None)
 }
 
-/// Whether the connection holds nothing of a budget of this size.
-fn is_free(account: &Account, request_bytes: usize) -> bool {
-    account.partial_request().add(request_bytes).is_ok()
+fn is_free(account: &Account) -> bool {
+    let accounts = &account.share().expect("a connection").accounts;
+    accounts.requests.held() + accounts.connections.held() == 0
+}
+
+fn poll<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
+    future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
 fn read(chunks: &[&[u8]], budget: &Account) -> (Vec<Bytes>, Option<Status>) {
@@ -83,7 +81,7 @@ fn messages_are_the_same_wherever_the_body_is_split() {
     }
     let single: Vec<&[u8]> = bytes.chunks(1).collect();
     assert_eq!(read(&single, &budget).0, messages);
-    assert!(is_free(&budget, 10_000));
+    assert!(is_free(&budget));
 }
 
 #[test]
@@ -95,7 +93,7 @@ fn a_truncated_body_is_an_unexpected_eof() {
         assert_eq!(read, ["whole"]);
         assert_eq!(status.expect("cut").message, "unexpected EOF");
     }
-    assert!(is_free(&budget, 10_000), "the bytes are freed");
+    assert!(is_free(&budget), "the bytes are freed");
 }
 
 #[test]
@@ -118,40 +116,57 @@ fn invalid_sizes_and_flags_get_grpc_gos_errors() {
 }
 
 #[test]
-fn partial_requests_are_limited_by_the_budget() {
-    let budget = account(100);
-    let bytes = frames(&[&[0; 200]]);
-    let (read, status) = read(&[&bytes[..80], &bytes[80..160], &bytes[160..]], &budget);
-    assert!(read.is_empty());
-    assert_eq!(status.expect("rejected").message, "etcdserver: too many requests");
-    assert!(is_free(&budget, 100));
-    // A message that arrives in one chunk needs no budget.
-    assert_eq!(self::read(&[&bytes], &budget).0.len(), 1);
+fn a_message_beyond_the_share_waits_until_there_is_memory() {
+    let memory = memory(100_000, Duration::MAX);
+    let budget = memory.account(None);
+    let mut earlier = budget.partial_request();
+    assert!(earlier.try_reserve(60_000));
+    let bytes = Bytes::from(frames(&[&[0; 200_000]]));
+    let body = ChunkedRequest([bytes.slice(..8000), bytes.slice(8000..)].into());
+    let mut messages = Messages::new(body, budget.partial_request());
+    let mut next = pin!(messages.next(1 << 20));
+    assert!(poll(next.as_mut()).is_pending());
+    assert!(!budget.partial_request().try_reserve(5000), "it would overtake");
+    assert!(budget.partial_request().try_reserve(4000), "a small one never waits");
+    assert!(
+        memory.account(None).partial_request().try_reserve(5000),
+        "nor does another connection"
+    );
+    drop(earlier);
+    memory.serve(Waker::noop());
+    let Poll::Ready(Ok(Some(message))) = poll(next) else {
+        panic!("alone, it may exceed the pool")
+    };
+    assert_eq!(message.len(), 200_000);
 }
 
 #[test]
-fn one_connection_leaves_half_of_the_budget_to_others() {
-    let memory = memory(1000, Duration::MAX);
+fn one_connection_leaves_a_third_of_the_budget_to_others() {
+    let memory = memory(1_000_000, Duration::MAX);
     let one = memory.account(None);
     let mut parts: Vec<_> = (0..100).map(|_| one.partial_request()).collect();
-    let held = parts.iter_mut().filter_map(|part| part.add(20).ok()).count();
-    assert_eq!(held, 25);
-    assert!(memory.account(None).partial_request().add(500).is_ok());
-    drop(parts);
-    assert!(one.partial_request().add(1000).is_ok(), "a single request may use all");
+    let held = parts.iter_mut().map(|part| part.try_reserve(20_000)).filter(|fits| *fits).count();
+    assert_eq!(held, 34);
+    assert!(memory.account(None).partial_request().try_reserve(250_000));
 }
 
 #[test]
-fn a_trickling_request_is_evicted_first() {
-    let memory = memory(100_000, Duration::ZERO);
-    let [mut slow, mut other, mut new] =
-        [1, 2, 3].map(|host| memory.account(Some(([10, 0, 0, host], 1).into())).partial_request());
-    slow.add(40_000).expect("free");
-    other.add(40_000).expect("free");
-    slow.add(1).expect("free");
-    new.add(30_000).expect("the slow share is evicted");
-    assert!(slow.add(1).is_err());
-    assert!(other.add(1).is_ok());
+fn a_stalled_request_is_evicted_only_for_one_that_waits_on_any_core() {
+    let sizes = Pools { responses: 0, requests: 100_000, connections: 1 << 20 };
+    let member = MemberShares::new(sizes, 2);
+    let [one, other] = [member.clone(), member]
+        .map(|member| Memory::new(Shares::new(member), Duration::MAX, Duration::ZERO));
+    let mut stalled = one.account(None).partial_request();
+    assert!(stalled.try_reserve(80_000));
+    assert!(one.serve(Waker::noop()).is_some(), "it must check again");
+    stalled.received(1).expect("nothing waits");
+    let mut new = other.account(None).partial_request();
+    let mut waits = pin!(new.reserve(80_000, 0));
+    assert!(poll(waits.as_mut()).is_pending());
+    one.serve(Waker::noop());
+    assert!(stalled.received(1).is_err());
+    other.serve(Waker::noop());
+    assert_eq!(poll(waits), Poll::Ready(Ok(())));
 }
 
 #[test]
@@ -170,19 +185,21 @@ fn a_chunk_is_charged_while_it_has_further_messages_and_no_message_keeps_it() {
     let mut messages = Messages::new(body, budget.partial_request());
     let mut next = || block_on(messages.next(100_000)).expect("valid").expect("a message");
     let _first = [next(), next()];
-    assert!(!is_free(&budget, 50_000));
+    assert!(!is_free(&budget));
     let _last = next();
-    assert!(is_free(&budget, 100_000));
+    assert!(is_free(&budget));
     assert!(chunk.is_unique());
 }
 
 #[test]
 fn a_partial_message_is_charged_for_its_capacity_and_has_none_to_spare_at_the_end() {
     let budget = account(1 << 20);
-    let held = || budget.share().expect("a connection").accounts.requests.held();
+    let accounts = &budget.share().expect("a connection").accounts;
+    let held = || accounts.requests.held() + accounts.connections.held();
+    let body = ChunkedRequest(Default::default());
     let mut buffer = RequestBuffer::new(budget.partial_request());
-    for _ in 0..100 {
-        buffer.append(&[7; 1000], 100_000).expect("it fits");
+    for _ in 0..20 {
+        block_on(buffer.append(&[7; 5000], &body, 100_000)).expect("it fits");
         assert_eq!(held(), buffer.bytes.capacity());
     }
     assert_eq!(held(), 100_000);

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
+use bytes::Bytes;
 use cored_api::shares::Pools;
 use cored_net::testing::connect_from;
 use cored_net::testing::wait::wait_until;
@@ -198,9 +199,35 @@ fn unfinished_requests_do_not_block_others() {
 }
 
 #[test]
+fn requests_beyond_the_share_wait_and_none_is_rejected() {
+    let server = TestServer::with(FrontLimits {
+        pools: Pools { requests: 300_000, ..FrontLimits::default().pools },
+        first_window_bytes: 16 << 10,
+        // No pause of a busy machine may count as a stall.
+        partial_pause_max: Duration::from_secs(3600),
+        ..FrontLimits::default()
+    });
+    let message = Bytes::from([&b"\0\0\x03\x0d\x40"[..], &[7; 200_000]].concat());
+    client(&server, async |client| {
+        let mut responses = Vec::new();
+        // Together they exceed the pool a hundredfold, and their first windows that of the connection.
+        for _ in 0..300 {
+            let mut client = client.clone().ready().await.expect("open");
+            let head = request(PUT).body(()).expect("a request");
+            let (response, mut sender) = client.send_request(head, false).expect("open");
+            sender.send_data(message.clone(), true).expect("open");
+            responses.push(tokio::spawn(respond(response)));
+        }
+        for response in responses {
+            assert_eq!(response.await.expect("no panic").expect("a response").end().0, "0");
+        }
+    });
+}
+
+#[test]
 fn a_request_is_charged_before_its_call_receives_it() {
     let server = TestServer::with(FrontLimits {
-        pools: Pools { requests: 5000, ..FrontLimits::default().pools },
+        pools: Pools { connections: 5000, ..FrontLimits::default().pools },
         ..FrontLimits::default()
     });
     // This service charges nothing itself, and the message arrives in one frame with its headers.
@@ -241,27 +268,27 @@ fn a_stream_with_one_request_discards_what_follows_it() {
 #[test]
 fn http1_connections_are_charged_for_large_headers() {
     let server = TestServer::with(FrontLimits {
-        pools: Pools { buffers: 1 << 20, ..FrontLimits::default().pools },
+        pools: Pools { connections: 1 << 20, ..FrontLimits::default().pools },
         ..FrontLimits::default()
     });
     let head = format!("POST /v3/watch HTTP/1.1\r\nauthorization: {}", "x".repeat(60_000));
     let start = |_| {
         let mut stream = server.connect();
-        // The server may have closed it already.
-        let _ = stream.write_all(head.as_bytes());
+        stream.write_all(head.as_bytes()).expect("sent");
         stream
     };
     let streams: Vec<_> = (0..60).map(start).collect();
     // Connections are accepted in order.
     still_serves(&server);
-    wait_until("the connections are closed", || (1..30).contains(&server.open_connections()));
+    wait_until("they are charged", || server.connections.held() > 60 * 60_000);
     drop(streams);
+    wait_until("the charges are released", || server.connections.held() == 0);
 }
 
 #[test]
 fn an_http1_connection_keeps_no_large_buffer_after_a_large_request() {
     let server = TestServer::with(FrontLimits {
-        pools: Pools { buffers: 1 << 20, ..FrontLimits::default().pools },
+        pools: Pools { connections: 1 << 20, ..FrontLimits::default().pools },
         ..FrontLimits::default()
     });
     let head = "POST /v3/lease/leases HTTP/1.1\r\nHost: x\r\nContent-Length: 300002\r\n\r\n";
@@ -270,13 +297,14 @@ fn an_http1_connection_keeps_no_large_buffer_after_a_large_request() {
     for _ in 0..30 {
         let mut stream = server.connect();
         stream.write_all(request.as_bytes()).expect("sent");
-        stream.read_exact(&mut [0]).expect("the others have left enough memory");
+        stream.read_exact(&mut [0]).expect("a response");
         open.push(stream);
     }
+    wait_until("each holds little", || server.connections.held() < 30 * (128 << 10));
 }
 
 #[test]
-fn under_memory_pressure_the_largest_holder_is_paused_resumed_and_closed() {
+fn the_largest_holder_is_closed_on_request() {
     let server = TestServer::open();
     let received = || server.metrics[0].client_received_bytes.get();
     let relieve = |relief| {
@@ -288,14 +316,7 @@ fn under_memory_pressure_the_largest_holder_is_paused_resumed_and_closed() {
     let head = "PUT /v3/kv/raw/k HTTP/1.1\r\nHost: x\r\nContent-Length: 2000000\r\n\r\n";
     large.write_all(&[head.as_bytes(), &[7; 500_000]].concat()).expect("sent");
     wait_until("the server has read it", || received() == 500_000 + head.len() as u64);
-    relieve(Relief { pause_bytes: usize::MAX, close_bytes: 0, spared_bytes: 0 });
-    let before = received();
-    large.write_all(&[7; 10_000]).expect("sent");
-    still_serves(&server);
-    assert!(received() < before + 10_000, "the connection is not read");
-    relieve(Relief::default());
-    wait_until("it is read again", || received() >= before + 10_000);
-    relieve(Relief { pause_bytes: 0, close_bytes: usize::MAX, spared_bytes: 0 });
+    relieve(Relief { bytes: 1, cause: crate::Cause::Shortage });
     let error = large.read(&mut [0]).expect_err("it is closed");
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
@@ -341,7 +362,7 @@ fn excess_connections_are_evicted_from_the_busiest_address() {
 }
 
 #[test]
-fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
+fn a_client_with_many_idle_streams_leaves_some_for_others() {
     let server = TestServer::with(FrontLimits { all_streams_max: 40, ..FrontLimits::default() });
     let address = server.address;
     let counts = client(&server, async |_| {
@@ -367,7 +388,7 @@ fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
         counts
     });
     // The address is at its share after two connections, so the third gets only the minimum.
-    assert_eq!(counts, [20, 10, 4]);
+    assert_eq!(counts, [26, 4, 4]);
 }
 
 #[test]

@@ -174,6 +174,7 @@ pub(super) struct TestServer {
     /// By core.
     pub(super) metrics: Vec<Arc<CoreMetrics>>,
     pub(super) memory: Vec<ClientMemory>,
+    pub(super) connections: cored_api::shares::Budget,
     acceptor: RefCell<Option<Acceptor>>,
     done: mpsc::Receiver<()>,
 }
@@ -197,6 +198,7 @@ impl TestServer {
         let heard = EventLog::default();
         let metrics: Vec<Arc<CoreMetrics>> = (0..cores).map(|_| Arc::default()).collect();
         let memory = incoming.iter().map(Incoming::client_memory).collect();
+        let connections = incoming[0].connections_budget();
         let (finished, done) = mpsc::channel();
         for (incoming, core) in incoming.into_iter().zip(metrics.clone()) {
             let of_echo = Arc::clone(&heard);
@@ -223,6 +225,7 @@ impl TestServer {
             heard,
             metrics,
             memory,
+            connections,
             acceptor: RefCell::new(Some(acceptor)),
             done,
         }

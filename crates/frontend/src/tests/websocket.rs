@@ -123,15 +123,16 @@ fn large_streams_wait_for_a_slow_client() {
 
 #[test]
 fn messages_that_no_call_reads_are_charged() {
-    let pools = Pools { buffers: 0, ..FrontLimits::default().pools };
+    let pools = Pools { connections: 1 << 16, ..FrontLimits::default().pools };
     let server = TestServer::with(FrontLimits { pools, ..FrontLimits::default() });
     // This call reads one request, and never responds.
     let (mut stream, _) = open(&server, "/v3/kv/compaction", "");
     send(&mut stream, TEXT, b"{}");
     wait_until("the call has started", || server.count_events("Compact") == 1);
-    // Unmasked by a mask of zeros. The server may close the connection before it has all.
-    let _ = stream.write_all(&[&b"\x81\xfe\xff\xff\0\0\0\0"[..], &[b' '; 0xffff]].concat());
-    wait_until("the connection is closed", || server.open_connections() == 0);
+    let before_bytes = server.connections.held();
+    // Unmasked by a mask of zeros.
+    stream.write_all(&[&b"\x81\xfe\xff\xff\0\0\0\0"[..], &[b' '; 0xffff]].concat()).expect("sent");
+    wait_until("it is charged", || server.connections.held() > before_bytes + 50_000);
 }
 
 #[test]

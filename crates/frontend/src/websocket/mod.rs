@@ -37,7 +37,6 @@ use tungstenite::protocol::frame::coding::CloseCode;
 
 use super::body::{Body, with_reservation};
 use super::close_reason::CloseReason;
-use super::footprint::HYPER_BYTES;
 use super::shutdown::{Stage, Ticket};
 use super::socket::Socket;
 use super::{ConnectionInfo, Front, Service, endpoints, json};
@@ -162,8 +161,6 @@ pub(super) async fn serve<C: Service>(
         socket.reset_read_budget();
         let polled = session.as_mut().poll(cx).map_err(CloseReason::Socket);
         origin.footprint.report(1, socket.buffer_bytes() + inbox.buffer_bytes());
-        let input_bytes = socket.input_bytes() + inbox.buffer_bytes();
-        origin.footprint.charge_buffers(input_bytes.saturating_sub(HYPER_BYTES))?;
         // A client that does not read gets no further pongs, which bounds the send buffer.
         while socket.poll_send(cx).map_err(CloseReason::Socket)?.is_ready() && outbox.pong() {}
         polled

@@ -38,6 +38,7 @@ impl<'a, C> Outbox<'a, C> {
     /// collected, and charged to `held`. Only one that exceeds the client's share is fragmented.
     pub(super) async fn send(&self, mut body: Body, mut held: PartialRequest) -> io::Result<()> {
         let mut begun: Vec<Vec<u8>> = Vec::new();
+        let mut begun_bytes = 0;
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
             let Ok(mut data) = frame.map_err(io::Error::other)?.into_data() else { continue };
             while data.has_remaining() {
@@ -46,7 +47,9 @@ impl<'a, C> Outbox<'a, C> {
                 let part = &text[..line_end.unwrap_or(text.len())];
                 let is_last = part.len() == data.remaining() && body.is_end_stream();
                 let is_final = line_end.is_some() || is_last;
-                if is_final || held.add(part.len()).is_err() {
+                begun_bytes += part.len();
+                if is_final || !held.try_reserve(begun_bytes) {
+                    begun_bytes = 0;
                     self.send_frame(&std::mem::take(&mut begun), part, is_final).await?;
                     held.release();
                 } else {

@@ -88,7 +88,7 @@ fn acknowledge_ping(payload: &[u8], out: &mut Vec<u8>) {
 impl<D: Buf> Connection<D> {
     pub(super) fn send_preface(&mut self) {
         let mut settings = vec![
-            (STREAM_WINDOW, self.limits.stream_bytes_max),
+            (STREAM_WINDOW, self.limits.first_stream_bytes_max),
             (HEAD_BYTES_MAX, self.limits.head_bytes_max as u32),
         ];
         match self.side {
@@ -342,7 +342,7 @@ impl<D: Buf> Connection<D> {
         }
         let id = self.next;
         self.next += 2;
-        let stream = Stream::new(self.limits.stream_bytes_max, None);
+        let stream = Stream::new(self.limits.first_stream_bytes_max, None);
         self.streams.insert(id, stream);
         let chunk = chunk.take();
         let end = std::mem::take(end);
@@ -390,7 +390,7 @@ impl<D: Buf> Connection<D> {
             self.reset(id, Reason::CANCEL);
         }
         if let Some(stream) = self.streams.remove(&id) {
-            self.release_body(&stream.body);
+            self.release_body(&stream.body, stream.credit.window());
         }
         if let Some(waker) = self.openers.pop() {
             waker.wake();

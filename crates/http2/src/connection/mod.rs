@@ -31,6 +31,11 @@ pub struct PeerLimits {
     pub streams_max: u32,
     /// Maximum size of a header list, measured as in RFC 9113, 10.5.1.
     pub head_bytes_max: usize,
+    /// Receive window of a stream until its reader has taken data and asks for more. If that is below
+    /// `stream_bytes_max`, the stream is *narrow* until then. A reader can thus see the size of a
+    /// request, and let it wait. The data of narrow streams does not use up the connection's window,
+    /// so those that wait do not block the others.
+    pub first_stream_bytes_max: u32,
     /// Receive window of each stream.
     pub stream_bytes_max: u32,
     /// Receive window of the connection.
@@ -115,6 +120,8 @@ pub struct Connection<D> {
     credit: Credit,
 
     out: Vec<u8>,
+    /// See [`Connection::limit_output`].
+    out_bytes_max: usize,
     /// Streams that have data to send and window to send it.
     queue: VecDeque<u32>,
     /// The connection's send window.
@@ -178,6 +185,7 @@ impl<D: Buf> Connection<D> {
             ended: VecDeque::new(),
             credit: Credit::new(limits.connection_bytes_max),
             out: Vec::new(),
+            out_bytes_max: OUT_BYTES_MAX,
             queue: VecDeque::new(),
             window: WINDOW.into(),
             stream_window: WINDOW.into(),

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes};
 
-use super::{Block, Connection, ENDED_MAX, Inbox, NewRequest, Side};
+use super::{Block, Connection, ENDED_MAX, Inbox, NewRequest, Side, WINDOW};
 use crate::frame::{self, Fault, FrameHead, Reason, number};
 use crate::head::{HeadRole, MalformedHead, TIMEOUT_HEADER};
 use crate::stream::{Stream, StreamReset};
@@ -132,7 +132,7 @@ impl<D: Buf> Connection<D> {
         {
             return Err(Fault::Stream(id, Reason::REFUSED_STREAM));
         }
-        let credit = self.limits.stream_bytes_max;
+        let credit = self.limits.first_stream_bytes_max;
         let stream = Stream::new(credit, request.head.content_length);
         self.streams.insert(id, stream);
         if is_last {
@@ -200,7 +200,10 @@ impl<D: Buf> Connection<D> {
             self.read(payload.len());
             return self.late_data(id);
         };
-        if !stream.credit.receive(payload.len()) {
+        let is_narrow = stream.credit.window() < self.limits.stream_bytes_max;
+        let fits = stream.credit.receive(payload.len());
+        // A peer may use the protocol's default window until it has seen the settings.
+        if !(fits || is_narrow && stream.credit.used() <= WINDOW as usize) {
             self.read(payload.len());
             return Err(Fault::Stream(id, Reason::FLOW_CONTROL_ERROR));
         }
@@ -213,12 +216,12 @@ impl<D: Buf> Connection<D> {
         // Padding and discarded data count as read. Discarded data does not reopen the stream's
         // window.
         let read = payload.len() - unread;
-        let more = if stream.is_ignored { 0 } else { stream.credit.read(read) };
+        let more = if stream.is_ignored || is_narrow { 0 } else { stream.credit.read(read) };
         if more > 0 {
             frame::put_number(&mut self.out, frame::WINDOW_UPDATE, id, more);
         }
         // Needed even if `read` is 0: an update for earlier reads may now be due.
-        self.read(read);
+        self.read(if is_narrow { payload.len() } else { read });
         if head.has(frame::END_STREAM) {
             return self.receive_end(id);
         }
@@ -307,8 +310,9 @@ impl<D: Buf> Connection<D> {
             return;
         }
         let body = std::mem::take(&mut stream.body);
+        let window = stream.credit.window();
         self.streams.remove(&id);
-        self.release_body(&body);
+        self.release_body(&body, window);
         if self.queue.capacity() > 256 + 4 * self.streams.len() {
             // Most of the queue is empty, or refers to closed streams.
             self.queue.retain(|id| self.streams.contains_key(id));
@@ -316,11 +320,13 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// Accounts for a body that was taken from its stream.
+    /// Accounts for a body that was taken from a stream with this receive window.
     #[inline]
-    pub(super) fn release_body(&mut self, body: &Vec<u8>) {
+    pub(super) fn release_body(&mut self, body: &Vec<u8>, window: u32) {
         self.body_bytes -= body.capacity();
-        self.read(body.len());
+        if window == self.limits.stream_bytes_max {
+            self.read(body.len());
+        }
     }
 
     /// Returns `count` bytes to the connection's receive window.
@@ -335,7 +341,8 @@ impl<D: Buf> Connection<D> {
     pub fn take_whole(&mut self, id: u32) -> Option<Bytes> {
         let stream = self.streams.get_mut(&id).filter(|stream| stream.is_received)?;
         let data = std::mem::take(&mut stream.body);
-        self.release_body(&data);
+        let window = stream.credit.window();
+        self.release_body(&data, window);
         Some(data.into_boxed_slice().into())
     }
 
@@ -349,6 +356,13 @@ impl<D: Buf> Connection<D> {
         let Some(stream) = self.streams.get_mut(&id) else {
             return Poll::Ready(Err(StreamReset(Reason::CANCEL)));
         };
+        let window = stream.credit.window();
+        let is_narrow = window < self.limits.stream_bytes_max;
+        let has_taken = stream.credit.used() > stream.body.len();
+        if is_narrow && has_taken && !stream.is_received {
+            let more = stream.credit.widen(self.limits.stream_bytes_max);
+            frame::put_number(&mut self.out, frame::WINDOW_UPDATE, id, more);
+        }
         if stream.body.is_empty() {
             return match (stream.reset, stream.is_received) {
                 (Some(reason), _) => Poll::Ready(Err(StreamReset(reason))),
@@ -360,11 +374,11 @@ impl<D: Buf> Connection<D> {
             };
         }
         let data = std::mem::take(&mut stream.body);
-        let more = stream.credit.read(data.len());
+        let more = if is_narrow { 0 } else { stream.credit.read(data.len()) };
         if more > 0 && !stream.is_received {
             frame::put_number(&mut self.out, frame::WINDOW_UPDATE, id, more);
         }
-        self.release_body(&data);
+        self.release_body(&data, window);
         Poll::Ready(Ok(Some(data.into_boxed_slice().into())))
     }
 
@@ -373,7 +387,14 @@ impl<D: Buf> Connection<D> {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.is_ignored = true;
         let body = std::mem::take(&mut stream.body);
-        self.release_body(&body);
+        let window = stream.credit.window();
+        self.release_body(&body, window);
+    }
+
+    /// How much of the body has not been taken, if the peer has sent `content-length`.
+    pub fn body_bytes_left(&self, id: u32) -> Option<u64> {
+        let stream = self.streams.get(&id)?;
+        Some(stream.missing?.saturating_add(stream.body.len() as u64))
     }
 
     /// Ready when the peer has reset the stream.

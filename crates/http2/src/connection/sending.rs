@@ -58,9 +58,22 @@ impl<D: Buf> Connection<D> {
         }
     }
 
+    /// Stops adding data to the output once it has `bytes`, or the default if that is `None`. The
+    /// rest stays in its chunks.
+    #[inline]
+    pub fn limit_output(&mut self, bytes: Option<usize>) {
+        self.out_bytes_max = bytes.unwrap_or(OUT_BYTES_MAX);
+    }
+
+    /// Whether [`Connection::progress`] may have something to add.
+    #[inline]
+    pub fn has_queued_data(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
     /// Refills the output. Call this after draining it.
     pub fn progress(&mut self) {
-        while self.out.len() < OUT_BYTES_MAX
+        while self.out.len() < self.out_bytes_max
             && let Some(id) = self.queue.pop_front()
         {
             if let Some(stream) = self.streams.get_mut(&id) {
@@ -82,7 +95,7 @@ impl<D: Buf> Connection<D> {
             let left = chunk.remaining();
             let window = self.window.min(self.stream_window + stream.window_offset).max(0) as usize;
             let len = left.min(PAYLOAD_MAX).min(window);
-            let has_room = self.out.len() < OUT_BYTES_MAX;
+            let has_room = self.out.len() < self.out_bytes_max;
             if left > 0 && (len == 0 || !has_room) {
                 return self.schedule(id);
             }
@@ -92,7 +105,9 @@ impl<D: Buf> Connection<D> {
             stream.window_offset -= len as i64;
             if left > PAYLOAD_MAX {
                 // Doubling would copy the output several times, and make it too large to be reused.
-                self.out.reserve_exact(OUT_BYTES_MAX + 2 * PAYLOAD_MAX - self.out.len());
+                self.out.reserve_exact(
+                    self.out_bytes_max + PAYLOAD_MAX + 4 * HEAD_BYTES - self.out.len(),
+                );
             }
             frame::begin(&mut self.out, len, frame::DATA, flags, id);
             self.out.put(chunk.take(len));

@@ -9,6 +9,7 @@ use cored_http2::{Connection, End, Head, Inbox, PREFACE, PeerLimits, Reason};
 const LIMITS: PeerLimits = PeerLimits {
     streams_max: 1_000,
     head_bytes_max: 64 << 10,
+    first_stream_bytes_max: 256 << 10,
     stream_bytes_max: 256 << 10,
     connection_bytes_max: 4 << 20,
     ping_interval_min: Duration::ZERO,

@@ -14,6 +14,7 @@ use crate::memory;
 const LIMITS: PeerLimits = PeerLimits {
     streams_max: 20,
     head_bytes_max: 4096,
+    first_stream_bytes_max: 70_000,
     stream_bytes_max: 70_000,
     connection_bytes_max: 200_000,
     ping_interval_min: Duration::ZERO,

@@ -17,6 +17,7 @@ use crate::frames::{
 const LIMITS: PeerLimits = PeerLimits {
     streams_max: u32::MAX,
     head_bytes_max: 64 << 10,
+    first_stream_bytes_max: 256 << 10,
     stream_bytes_max: 256 << 10,
     connection_bytes_max: 4 << 20,
     ping_interval_min: Duration::ZERO,

@@ -41,6 +41,7 @@ async fn serve(mut socket: DuplexStream, choices: Rc<RefCell<Choices<'static>>>)
     let mut connection = Connection::<Bytes>::server(PeerLimits {
         streams_max: 1_000,
         head_bytes_max: 64 << 10,
+        first_stream_bytes_max: 30_000,
         stream_bytes_max: 30_000,
         connection_bytes_max: 100_000,
         ping_interval_min: Duration::ZERO,

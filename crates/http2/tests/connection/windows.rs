@@ -11,6 +11,7 @@ const STREAM_BYTES: u32 = 1 << 20;
 const LIMITS: PeerLimits = PeerLimits {
     streams_max: 100,
     head_bytes_max: 4096,
+    first_stream_bytes_max: STREAM_BYTES,
     stream_bytes_max: STREAM_BYTES,
     connection_bytes_max: 4 * STREAM_BYTES,
     ping_interval_min: Duration::ZERO,

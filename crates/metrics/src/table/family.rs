@@ -220,6 +220,12 @@ impl Family<'_> {
         }
     }
 
+    pub fn memory_budgets(&mut self) {
+        for &(consumer, bytes) in &self.facts.memory_budgets {
+            self.sample(&[("consumer", consumer)], bytes as f64);
+        }
+    }
+
     pub fn certificates(&mut self) {
         for (file, expiry_s) in &self.facts.certificates {
             self.sample(&[("file", file)], *expiry_s as f64);

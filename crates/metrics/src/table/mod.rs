@@ -316,7 +316,11 @@ metrics! {
             |it| it.value(it.facts.quota_bytes as f64);
         Gauge "cored_index_bytes" "Memory of the checkpoint's keys and small values."
             |it| it.value(it.facts.storage.index_bytes as f64);
-        Gauge "cored_index_limit_bytes" "The index size at which puts are rejected."
+        Gauge "cored_memory_stored_bytes" "Memory of the index, leases, users and limits."
+            |it| it.value(it.facts.storage.stored_bytes as f64);
+        Gauge "cored_memory_budget_bytes" "The plan of the memory, by consumer."
+            |it| it.memory_budgets();
+        Gauge "cored_index_limit_bytes" "The stored bytes at which this member is full."
             |it| it.value(it.facts.storage.index_bytes_max as f64);
         Gauge "cored_memory_limit_bytes" "The memory that this member can get."
             |it| it.value(it.facts.storage.memory_limit_bytes as f64);

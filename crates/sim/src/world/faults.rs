@@ -1,12 +1,12 @@
 //! The faults of the random phase: their kinds, whom they hit, and when they expire.
 
-use cored_engine::Pressure;
 use cored_store::types::LaneId;
 use cored_wal::testing::Crash;
 
 use super::{CoreIndex, World};
 use crate::Plan;
 use crate::draws::{Draws, log_uniform};
+use crate::member::MemoryFault;
 use crate::network::Behavior;
 use crate::statistics::Category;
 use crate::trace::Actor;
@@ -312,9 +312,10 @@ impl World {
             self.members[active.place.0].fill_disks(self.random.index(20), trace);
         }
         if active.fault == Fault::FillMemory {
-            let levels = [Pressure::Moderate, Pressure::High, Pressure::Full];
-            let pressure = levels[self.random.index(levels.len())];
-            self.set_pressure(active.place.0, pressure);
+            use MemoryFault::{Exhausted, Full, Overflowing, Short};
+            let faults = [Short, Full, Overflowing, Exhausted];
+            let fault = faults[self.random.index(faults.len())];
+            self.set_memory_fault(active.place.0, Some(fault));
         }
         self.faults.active.push(active);
         self.apply_faults();
@@ -348,10 +349,10 @@ impl World {
         self.network.release(u64::MAX);
     }
 
-    pub(super) fn set_pressure(&mut self, member: usize, pressure: Pressure) {
+    pub(super) fn set_memory_fault(&mut self, member: usize, fault: Option<MemoryFault>) {
         let trace = self.trace();
-        self.was_full |= pressure == Pressure::Full;
-        self.members[member].set_pressure(pressure, trace);
+        self.was_full |= fault.is_some_and(|fault| fault != MemoryFault::Short);
+        self.members[member].set_memory_fault(fault, trace);
     }
 
     fn end_fault(&mut self, at: usize) {
@@ -362,7 +363,7 @@ impl World {
             self.members[active.place.0].free_disks(trace);
         }
         if active.fault == Fault::FillMemory {
-            self.set_pressure(active.place.0, Pressure::Low);
+            self.set_memory_fault(active.place.0, None);
         }
         self.apply_faults();
     }

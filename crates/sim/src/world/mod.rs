@@ -11,6 +11,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
 use cored_store::probe;
 use cored_store::redo::Configuration;
+use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, Revision};
 use cored_store::watch::{StreamId, WatchInput};
 use cored_wal::testing::Crash;
@@ -555,7 +556,8 @@ impl World {
         }
         let is_rejected = match reply {
             Err(Error::Corrupt) => self.is_corrupt || self.has_failed_read,
-            Err(Error::NoSpace) => self.was_full,
+            // A full member has no room for a large deletion either.
+            Err(Error::NoSpace | Error::Rejected(TxnError::RecordTooLarge)) => self.was_full,
             // A standby also rejects an import while another is running.
             Err(Error::TooManyRequests) => {
                 self.following.is_some() || self.settings.sizes.limits_in_flight_records()

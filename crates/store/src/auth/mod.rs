@@ -258,7 +258,7 @@ impl Store {
     }
 
     /// The approximate memory of all users and roles, once every user's permissions are cached.
-    fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         let mut bytes = self.roles.values().map(|role| role.bytes).sum();
         for user in self.users.values() {
             let copied_bytes = UserPermissions::own_bytes(self.roles_of(user).collect());

@@ -12,12 +12,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::limits::Limits;
 use crate::types::{KeyRange, LeaseId};
 
 /// The budget of one call to [`AttachedKeys::share`], in steps. Visiting a key costs one step.
 /// Looking up a long key in the checkpoint costs another `max(256, length / 256)`. A call thus
 /// looks up at most 16 long keys, or about 1 MiB of keys.
 const SHARE_STEPS: usize = 4096;
+
+/// What a key takes in both trees, and for its reference count.
+const ENTRY_BYTES: usize = 96;
 
 /// A key and its lease.
 pub type Binding = (AttachedKey, LeaseId);
@@ -102,6 +106,14 @@ pub struct AttachedKeys {
     leases: BTreeMap<AttachedKey, LeaseId>,
     /// The key at which [`AttachedKeys::share`] continues, or `None` once it has visited all keys.
     unshared: Option<AttachedKey>,
+    /// The sum of [`key_bytes`] over all keys.
+    memory_bytes: u64,
+}
+
+/// The memory of an attached key. A long one is counted as it is once it is shared.
+fn key_bytes(key: &[u8]) -> u64 {
+    let is_long = key.len() > Limits::SERVER.copied_key_bytes;
+    (ENTRY_BYTES + if is_long { size_of::<Bytes>() } else { key.len() }) as u64
 }
 
 impl AttachedKeys {
@@ -112,6 +124,7 @@ impl AttachedKeys {
             return;
         }
         if before.is_some() {
+            self.memory_bytes -= key_bytes(key);
             let (key, _) = self.leases.remove_entry(key).expect("the key has a lease");
             self.keys.remove(&(before, key));
         }
@@ -129,6 +142,7 @@ impl AttachedKeys {
 
     /// The key must have no lease.
     fn attach(&mut self, key: AttachedKey, lease: LeaseId) {
+        self.memory_bytes += key_bytes(&key);
         self.keys.insert((lease, key.clone()));
         let previous = self.leases.insert(key, lease);
         debug_assert!(previous.is_none(), "a key is attached to two leases");
@@ -175,6 +189,10 @@ impl AttachedKeys {
 
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
+    }
+
+    pub fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
     }
 
     pub fn lease(&self, key: &[u8]) -> LeaseId {

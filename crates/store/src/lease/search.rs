@@ -106,7 +106,7 @@ mod tests {
             attached.bind(format!("{n:03}a").as_bytes(), LeaseId(1));
         }
         assert_eq!(search(&attached, None, &ranges[..3]), (false, 1));
-        assert_eq!(search(&attached, None, &ranges), (false, 40));
+        assert_eq!(search(&attached, None, &ranges), (false, 41));
         attached.bind(b"999b", LeaseId(1));
         assert_eq!(search(&attached, None, &ranges), (true, 40));
     }

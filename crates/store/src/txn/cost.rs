@@ -147,18 +147,13 @@ const WEIGHT: usize = 8;
 /// Multiplying by `WEIGHT` raises a write's reservation to at most this much.
 const WEIGHTED_BYTES_MAX: usize = 16 << 20;
 
-/// A request larger than `WEIGHTED_BYTES_MAX` reserves only its own size, and at most this much. A
-/// core's budget for responses is 64 to 96 MiB, so only one or two of the largest requests run
-/// concurrently, and room remains for small requests.
-const WRITTEN_BYTES_MAX: usize = 36 << 20;
-
 /// The memory to reserve for a write request of this size until its response is sent.
 pub fn write_reservation(request_bytes: usize) -> usize {
     if request_bytes <= SHORT_BYTES {
         return 0;
     }
     let weighted_bytes = (WEIGHT * request_bytes).min(WEIGHTED_BYTES_MAX);
-    weighted_bytes.max(request_bytes).min(WRITTEN_BYTES_MAX)
+    weighted_bytes.max(request_bytes)
 }
 
 /// The bytes to reserve for the existing values that a write stores again, if it has this many

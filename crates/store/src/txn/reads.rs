@@ -41,13 +41,6 @@ use crate::work::Meter;
 const PREFETCHED_KEYS_MAX: usize = 2048;
 const PREFETCHED_BYTES_MAX: usize = 4 << 20;
 
-/// The size up to which a deletion is allowed even if the member's memory is full. A client can
-/// thus always free memory by deleting keys in several requests. The size is measured as in
-/// `TxnReads::listed_bytes`, and the argument is [`Limits::deleted_key_bytes`].
-pub fn guaranteed_deletion_bytes(deleted_key_bytes: usize) -> usize {
-    deleted_key_bytes / 8
-}
-
 /// A transaction's reads from the shards visited so far.
 ///
 /// Invariants:
@@ -78,15 +71,8 @@ pub struct TxnReads {
     paused: Option<Visit>,
     /// Deleted ranges whose keys the current shard has yet to list, each with its index in `reads`.
     unlisted: VecDeque<(usize, KeyRange)>,
-    /// The size of the tombstones listed so far, plus `VERSION_BYTES / 2` per key. This is half of
-    /// the memory that the deletion will need: two copies of the tombstones, and one version per
-    /// key.
-    listed_bytes: usize,
-    /// Half of the size of the checkpoint's index, which shares the memory with the deletion. It is
-    /// halved because `listed_bytes` is half of the deletion's memory too. The transaction is
-    /// rejected if the sum of the two fields exceeds [`Limits::deleted_key_bytes`]. This field is
-    /// capped, so that `listed_bytes` can always reach [`guaranteed_deletion_bytes`].
-    half_index_bytes: usize,
+    /// See [`TxnReads::deletion_bytes`].
+    deletion_bytes: usize,
     /// The caller updates `compacted`, `current`, `highest` and `leases` before each `visit_shard`.
     /// `finish` adds the rows.
     pub state: GatheredState,
@@ -365,12 +351,7 @@ impl TxnReads {
         while let Some((index, range)) = self.unlisted.pop_front() {
             let mut chunk = Chunk::default();
             let next = budget.list(store, &range, &mut |key| chunk.delete(key));
-            self.listed_bytes += chunk.bytes().len() + chunk.count() * VERSION_BYTES / 2;
-            let half_bytes =
-                store.checkpoint().map_or(0, |checkpoint| checkpoint.index_bytes() as usize / 2);
-            let limit_bytes = self.state.limits.deleted_key_bytes;
-            self.half_index_bytes =
-                half_bytes.min(limit_bytes - guaranteed_deletion_bytes(limit_bytes));
+            self.deletion_bytes += 2 * chunk.bytes().len() + chunk.count() * VERSION_BYTES;
             if chunk.count() > 0 {
                 self.reads[index].listed.get_or_insert_default().push(chunk);
             }
@@ -385,19 +366,16 @@ impl TxnReads {
         self.paused.is_some() || !self.unlisted.is_empty()
     }
 
-    /// About half of the memory needed to delete the keys listed so far: the size of their
-    /// tombstones, plus `VERSION_BYTES / 2` per key.
-    pub fn listed_bytes(&self) -> usize {
-        self.listed_bytes
+    /// The memory that it takes to delete the keys listed so far: two copies of their tombstones,
+    /// and one version each.
+    pub fn deletion_bytes(&self) -> usize {
+        self.deletion_bytes
     }
 
     /// The limit that the transaction exceeded, if any. The rows are then incomplete.
     pub fn rejection(&self) -> Option<TxnError> {
         if self.work_keys > self.state.limits.txn_work_keys {
             return Some(TxnError::TooMuchWork);
-        }
-        if self.listed_bytes + self.half_index_bytes > self.state.limits.deleted_key_bytes {
-            return Some(TxnError::RecordTooLarge);
         }
         // The most rows that fit in a response, plus the extra row that each operation may read to
         // determine its `more` flag.

@@ -24,6 +24,7 @@ pub use event::Event;
 pub use hub::{Action, Counts, Hub, HubConfig, Now, SuspendedStream};
 pub use registry::{Registry, WatcherRange};
 pub use run::MessageRun;
+pub use shares::WatchBudgets;
 
 use cored_proto::etcdserverpb as pb;
 

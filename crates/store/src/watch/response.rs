@@ -169,6 +169,13 @@ pub(super) struct LargeResponse {
     pub(super) bytes: usize,
 }
 
+/// Its bytes count while it is built, so that the other cores see them.
+impl Drop for LargeResponse {
+    fn drop(&mut self) {
+        self.header.memory.0.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
 impl LargeResponse {
     /// `previous` and `fragment_bytes` are as for [`EncodedHeader::responses`]. Unlike there, the
     /// watch ID `id` is encoded into each message.
@@ -210,6 +217,7 @@ impl LargeResponse {
         event.put_field(&mut self.last, self.previous);
         self.events += 1;
         self.bytes += event_len;
+        self.header.memory.0.fetch_add(event_len, Relaxed);
         true
     }
 
@@ -236,8 +244,10 @@ impl LargeResponse {
     }
 
     /// The messages in order; none if there were no events.
-    pub(super) fn finish(self) -> impl Iterator<Item = Bytes> {
-        let LargeResponse { header, mut fragments, last, .. } = self;
+    pub(super) fn finish(mut self) -> impl Iterator<Item = Bytes> {
+        let header = self.header.clone();
+        let mut fragments = std::mem::take(&mut self.fragments);
+        let last = std::mem::take(&mut self.last);
         if !last.is_empty() {
             fragments.push(last);
         }

@@ -1,4 +1,4 @@
-//! Divides two limits of a core between its clients: the number of watchers, and the memory for
+//! Divides two budgets of a member between its clients: the number of watchers, and the memory for
 //! watch responses. A [`Pool`] defines each client's share. A client is a connection with all its
 //! streams, and its *unread* bytes are the responses that it has not received yet.
 //!
@@ -10,12 +10,31 @@ use std::rc::Rc;
 
 use super::response::ResponseMemory;
 use super::round_robin::{ClientId, RoundRobin};
-use crate::pool::{Account, Pool};
+use crate::pool::{Account, Budget, Pool};
 use crate::types::KeyRange;
 
 /// A client may always use `1 / SMALL_PARTS` of the memory (16 KiB by default), so small events
 /// never wait for other clients.
 const SMALL_PARTS: usize = 1 << 13;
+
+/// What the hubs of a member share.
+#[derive(Debug)]
+pub struct WatchBudgets {
+    pub(super) memory: ResponseMemory,
+    unread_bytes: Budget,
+    watchers: Budget,
+}
+
+impl WatchBudgets {
+    /// The first two arguments are those in [`HubConfig`](super::HubConfig).
+    pub fn new(responses_bytes_max: usize, watchers_max: usize, cores: usize) -> WatchBudgets {
+        WatchBudgets {
+            memory: ResponseMemory::default(),
+            unread_bytes: Budget::new(responses_bytes_max, cores),
+            watchers: Budget::new(watchers_max, cores),
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct ClientAccount {
@@ -74,11 +93,16 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    pub(super) fn new(bytes_max: usize, watchers_max: usize, memory: ResponseMemory) -> Shares {
-        let unread_bytes = Pool::new(bytes_max);
-        Shares { memory, unread_bytes, watchers: Pool::new(watchers_max), ..Shares::default() }
+    pub(super) fn new(budgets: &WatchBudgets) -> Shares {
+        Shares {
+            memory: budgets.memory.clone(),
+            unread_bytes: Pool::new(&budgets.unread_bytes),
+            watchers: Pool::new(&budgets.watchers),
+            ..Shares::default()
+        }
     }
 
+    #[cfg(test)]
     pub(super) fn watchers_weight(&self) -> usize {
         self.watchers.held()
     }

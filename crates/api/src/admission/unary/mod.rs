@@ -29,9 +29,6 @@ use timing::Timer;
 /// The response bytes that count as much work as a small request.
 const BYTES_PER_WORK: usize = 16 << 10;
 
-/// The most memory that a listing waits for. A pool might never have room for more.
-const LISTING_BYTES_MAX: usize = 16 << 20;
-
 /// How far a unary call has come.
 pub enum Progress {
     Done(Response),
@@ -61,8 +58,8 @@ struct UnaryCall {
 }
 
 impl Api {
-    /// Admits and starts a unary call. `receive` must return the encoded request, or fail if it
-    /// exceeds the given number of bytes.
+    /// Admits and starts a unary call. `receive` must return the encoded request once there is
+    /// [memory](crate::shares::request_memory) for it, or fail if it exceeds the given number of bytes.
     #[inline]
     pub fn unary(
         self: Rc<Api>,
@@ -162,8 +159,11 @@ impl UnaryCall {
         *request = received.map_err(|status| or_unidentified(status, unidentified))?;
         let handler = properties(call.method).handler;
         let waits = matches!(handler, Handler::Waits(_));
-        let copies = if waits { WAITING_COPIES } else { 1 };
-        *request_charge = call.memory.hold_request(copies * request.len())?;
+        *request_charge = if waits {
+            call.memory.hold_request(WAITING_COPIES * request.len())?
+        } else {
+            call.memory.charge_request(request.len())
+        };
         if let Some(audit) = audit {
             audit.describe(call, request)?;
         }
@@ -229,7 +229,7 @@ impl Api {
                     let ticket = held.enter(|| 1 + bytes / BYTES_PER_WORK).await;
                     self.admit_again(call).await?;
                     let response = serve(self, call, request.clone()).await?;
-                    let needed_bytes = response.len().min(LISTING_BYTES_MAX);
+                    let needed_bytes = response.len();
                     if bytes == 0 || held.try_grow_to(needed_bytes) {
                         return Ok(Response::whole(response, held));
                     }

@@ -80,7 +80,7 @@ fn large_responses_that_nobody_reads_stay_within_the_share() {
             });
             world.run();
         }
-        assert!((1..POOL_BYTES / 2 / VALUE_BYTES).contains(&unread.len()), "{}", unread.len());
+        assert!((1..POOL_BYTES * 2 / 3 / VALUE_BYTES).contains(&unread.len()), "{}", unread.len());
         received += unread.len();
         assert_eq!(world.model.revision(), 2 + received as i64, "each has written once");
         for response in unread {

@@ -1,4 +1,4 @@
-//! Bounds the response memory that all connections of a core share. A request reserves memory
+//! Bounds the response memory that all connections of a member share. A request reserves memory
 //! before it is evaluated, and releases it once the client has received the response.
 //!
 //! A request that exceeds its connection's share of the [pool](cored_store::pool) waits, which
@@ -15,6 +15,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::ops::Bound::{self, Excluded, Unbounded};
 use std::rc::Rc;
+use std::sync::PoisonError;
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use cored_engine::request::ReadLimits;
@@ -22,7 +24,7 @@ use cored_store::txn::Allowance;
 use futures_channel::oneshot;
 use futures_lite::future;
 
-use crate::shares::request_memory::{PartialRequest, PartialRequests, UNCHARGED_BYTES};
+use crate::shares::request_memory::{PartialRequest, Requests, UNCHARGED_BYTES};
 use crate::shares::{Charge, Owner, Share, Shares, Spare, Ticket};
 use crate::status::Status;
 
@@ -40,9 +42,13 @@ const OVERTAKEN_ROUNDS_MAX: u32 = 3;
 /// Maximum connections that a request can overtake. Bounds the cost of scanning the queue.
 const OVERTAKEN_MAX: usize = 100;
 
-/// A connection may always hold `1 / SMALL_DIVISOR` of the memory (1 KiB), even if none is free.
-/// Health checks and other small responses thus never wait.
-const SMALL_DIVISOR: usize = 1 << 16;
+/// A connection may always hold `1 / SMALL_DIVISOR` of the memory (1 KiB of 16 MiB), even if none is
+/// free. Health checks and other small responses thus never wait.
+const SMALL_DIVISOR: usize = 1 << 14;
+
+/// A request reserves at most this fraction (1/n) of the memory, so that each can proceed beside the
+/// others. Its response is charged in full once it exists.
+const RESERVED_DIVISOR: usize = 2;
 
 /// A connection that holds more than `1 / LARGE_DIVISOR` of the memory is assumed to be blocked by
 /// its own slow client. Its waiting requests therefore do not shorten other connections' timeouts.
@@ -52,14 +58,14 @@ const LARGE_DIVISOR: usize = 16;
 /// share. Its waiting requests come last, and take nothing from other owners.
 const LARGE_OWNER_DIVISOR: usize = 4;
 
-/// One core's memory for requests and responses.
+/// One core's part of the memory for requests and responses.
 pub struct Memory(Rc<Shared>);
 
 struct Shared {
     bytes_max: usize,
     round_time: Duration,
     shares: Rc<Shares>,
-    partial: Rc<PartialRequests>,
+    requests: Rc<Requests>,
     /// Bytes set aside for requests that have waited long, so that smaller ones cannot starve them.
     kept: Cell<usize>,
     /// The large owners that have set bytes of their own share aside.
@@ -69,6 +75,16 @@ struct Shared {
     least: Cell<usize>,
     /// The connections with waiting requests.
     queue: RefCell<BTreeMap<QueuePosition, Rc<Holder>>>,
+    /// Whether the other cores know of a blocked connection on this one.
+    has_published: Cell<bool>,
+}
+
+/// A connection that has waited for a round, although it holds little.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Blocked {
+    owner_id: u64,
+    has_large_owner: bool,
+    used_bytes: usize,
 }
 
 /// A queue position: whether the owner is large, whether the connection holds memory, then the ID of
@@ -141,8 +157,9 @@ impl Memory {
         Memory(Rc::new(Shared {
             bytes_max: shares.pools.responses.size(),
             round_time: timeout / ROUNDS_MAX,
+            requests: Rc::new(Requests::new(Rc::clone(&shares), pause_max)),
             shares,
-            partial: Rc::new(PartialRequests::new(pause_max)),
+            has_published: Cell::new(false),
             kept: Cell::new(0),
             keepers: RefCell::default(),
             least: Cell::new(usize::MAX),
@@ -153,6 +170,24 @@ impl Memory {
     /// The duration of a round; see [`Account::begin_round`].
     pub fn round(&self) -> Duration {
         self.0.round_time
+    }
+
+    /// Serves the requests that wait for memory, which any core may release. One task must call this
+    /// whenever `waker` is woken, and also after the returned time, if any.
+    pub fn serve(&self, waker: &Waker) -> Option<Duration> {
+        let memory = &self.0;
+        let has_partial_requests = memory.requests.serve(waker);
+        let has_waiters = !memory.queue.borrow().is_empty();
+        if has_waiters {
+            memory.shares.pools.responses.wake_on_release(waker);
+            // An owner needs less if it has released memory on another core.
+            memory.least.set(0);
+            memory.serve();
+        }
+        memory.publish_blocked();
+        memory.requests.server.set(Some(waker.clone()));
+        let interval = memory.round_time.min(memory.requests.pause_max()) / 4;
+        (has_partial_requests || has_waiters).then_some(interval)
     }
 
     /// The account of a new connection. `client` is `None` for a Unix socket.
@@ -169,6 +204,12 @@ impl Memory {
 }
 
 impl Shared {
+    /// What a request that expects a response of `bytes` reserves.
+    #[inline]
+    fn limit(&self, bytes: usize) -> usize {
+        bytes.min(self.bytes_max / RESERVED_DIVISOR)
+    }
+
     fn free(&self) -> usize {
         self.bytes_max.saturating_sub(self.shares.pools.responses.held() + self.kept.get())
     }
@@ -201,6 +242,36 @@ impl Shared {
         self.least.set(least);
     }
 
+    /// This core's blocked connections, apart from `except`.
+    fn blocked(&self, except: Option<&Rc<Holder>>) -> Vec<Blocked> {
+        let large_bytes = self.bytes_max / LARGE_DIVISOR;
+        let mut blocked = Vec::new();
+        for client in self.queue.borrow().values().take(OVERTAKEN_MAX) {
+            let is_excepted = except.is_some_and(|except| Rc::ptr_eq(except, client));
+            if !is_excepted && client.used() <= large_bytes && client.has_waited(1) {
+                blocked.push(Blocked {
+                    owner_id: client.share.owner_id(),
+                    has_large_owner: client.has_large_owner(),
+                    used_bytes: client.used(),
+                });
+            }
+        }
+        blocked
+    }
+
+    /// Tells the other cores, whose slow clients may hold the memory.
+    fn publish_blocked(&self) {
+        let blocked = self.blocked(None);
+        if self.has_published.replace(!blocked.is_empty()) || !blocked.is_empty() {
+            let all = self.shares.member.blocked.lock();
+            all.unwrap_or_else(PoisonError::into_inner).insert(self.core_id(), blocked);
+        }
+    }
+
+    fn core_id(&self) -> usize {
+        Rc::as_ptr(&self.shares).addr()
+    }
+
     /// Sets `bytes` aside, from the share of the client's owner if that is large.
     fn keep_for(&self, client: &Holder, bytes: usize) {
         if !client.has_large_owner() {
@@ -228,15 +299,23 @@ impl Account {
     /// An empty charge for a request that is being received.
     pub fn partial_request(&self) -> PartialRequest {
         let Some(client) = &self.0 else { return PartialRequest::default() };
-        PartialRequest::new(&client.memory.partial, &client.share)
+        PartialRequest::new(&client.memory.requests, &client.share)
     }
 
-    /// Charges what a call holds of its request. Fails if that exceeds the connection's share.
+    /// Charges the connection for what a call holds while it waits, or derives from its request. Fails
+    /// if that exceeds the connection's share.
     #[inline]
     pub fn hold_request(&self, bytes: usize) -> Result<Option<Charge>, Status> {
+        let Some(client) = &self.0 else { return Ok(None) };
+        client.share.hold(bytes)
+    }
+
+    /// Charges a request that has already waited for its memory, as a [`PartialRequest`].
+    #[inline]
+    pub(crate) fn charge_request(&self, bytes: usize) -> Option<Charge> {
         match &self.0 {
-            Some(client) if bytes > UNCHARGED_BYTES => client.charge_request(bytes).map(Some),
-            _ => Ok(None),
+            Some(client) if bytes > UNCHARGED_BYTES => Some(client.share.charge_request(bytes)),
+            _ => None,
         }
     }
 
@@ -247,7 +326,8 @@ impl Account {
     }
 
     /// Like [`Account::reserve`], but a call that `is_local` does not depend on those that are not.
-    pub(crate) async fn reserve_for(&self, is_local: bool, bytes: usize) -> Reservation {
+    pub async fn reserve_for(&self, is_local: bool, bytes: usize) -> Reservation {
+        let bytes = self.0.as_ref().map_or(0, |client| client.memory.limit(bytes));
         let mut held = match &self.0 {
             Some(client) if bytes > 0 && client.has_room(bytes) => Reservation::new(client, bytes),
             Some(client) if bytes > 0 => Box::pin(client.wait_for(is_local, bytes)).await,
@@ -304,12 +384,6 @@ impl Account {
 }
 
 impl Holder {
-    #[inline(never)]
-    fn charge_request(&self, bytes: usize) -> Result<Charge, Status> {
-        let mut charge = self.share.accounts.requests.charge();
-        self.memory.partial.grow(&mut charge, bytes).map(|()| charge)
-    }
-
     fn has_room(&self, bytes: usize) -> bool {
         self.waiting.borrow().is_empty() && self.needs(bytes) <= self.memory.free()
     }
@@ -320,6 +394,7 @@ impl Holder {
         let waiting = Waiter { bytes, since: Instant::now(), served };
         self.waiting.borrow_mut().insert(waits.number, waiting);
         self.requeue();
+        self.memory.requests.wake_server();
         let from_pool =
             async { held.await.expect("a request waits until it is served or dropped") };
         if !is_local {
@@ -359,14 +434,16 @@ impl Holder {
 
     /// How many rounds without progress this connection is currently allowed.
     fn rounds_max(self: &Rc<Holder>) -> u32 {
-        let large = self.memory.bytes_max / LARGE_DIVISOR;
-        let queue = self.memory.queue.borrow();
-        let others = queue.values().take(OVERTAKEN_MAX).filter(|other| !Rc::ptr_eq(other, self));
-        let others = others
-            .filter(|it| it.share.owner_id() == self.share.owner_id() || !it.has_large_owner());
-        let blocked = others.filter(|other| other.used() <= large && other.has_waited(1));
-        let rounds = blocked.map(|other| if other.used() < self.used() { 1 } else { ROUNDS_MAX });
-        rounds.min().unwrap_or(STALL_ROUNDS_MAX)
+        let mut blocked = self.memory.blocked(Some(self));
+        let all = self.memory.shares.member.blocked.lock().unwrap_or_else(PoisonError::into_inner);
+        for (core, published) in all.iter() {
+            if *core != self.memory.core_id() {
+                blocked.extend_from_slice(published);
+            }
+        }
+        blocked.retain(|other| other.owner_id == self.share.owner_id() || !other.has_large_owner);
+        let rounds = |other: &Blocked| if other.used_bytes < self.used() { 1 } else { ROUNDS_MAX };
+        blocked.iter().map(rounds).min().unwrap_or(STALL_ROUNDS_MAX)
     }
 
     /// Updates this connection's queue position after its first waiter or its reservation has
@@ -463,9 +540,11 @@ impl Reservation {
     }
 
     /// Grows the reservation to at least `bytes` if nobody is waiting and enough memory remains
-    /// free for other connections. Returns whether that much is now reserved.
+    /// free for other connections. Returns whether that much, or the most that one request may
+    /// reserve, is now reserved.
     pub fn try_grow_to(&mut self, bytes: usize) -> bool {
         let Some(client) = &self.client else { return true };
+        let bytes = client.memory.limit(bytes);
         if bytes <= self.bytes {
             return true;
         }
@@ -487,6 +566,11 @@ impl Reservation {
             let account = std::mem::take(self).account.clone();
             *self = account.reserve_for(is_local, bytes).await;
         }
+    }
+
+    /// Whether the reservation has `bytes`, which may be more than one request may reserve.
+    pub(crate) fn covers(&self, bytes: usize) -> bool {
+        self.client.is_none() || bytes <= self.bytes
     }
 
     pub(crate) fn share(&self) -> Option<&Rc<Share>> {

@@ -23,6 +23,11 @@ fn must_reserve(account: &Account, bytes: usize) -> Reservation {
     poll(&mut hold(account, bytes)).expect("memory is available")
 }
 
+/// A response can be larger than any reservation.
+fn must_send(account: &Account, bytes: usize) -> Reservation {
+    must_reserve(account, bytes).start_sending(bytes)
+}
+
 fn poll(pending: &mut PendingReservation) -> Option<Reservation> {
     match pending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(held) => Some(held),
@@ -31,21 +36,21 @@ fn poll(pending: &mut PendingReservation) -> Option<Reservation> {
 }
 
 #[test]
-fn nobody_holds_more_than_is_left_for_others() {
+fn nobody_holds_more_than_twice_what_is_left_for_others() {
     let memory = TestMemory::new(100, LONG);
     let (one, other) = (memory.account(), memory.account());
-    let mut first: Vec<Reservation> = (0..4).map(|_| must_reserve(&one, 10)).collect();
+    let mut first: Vec<Reservation> = (0..5).map(|_| must_reserve(&one, 10)).collect();
     let mut more = must_wait(&one, 10);
     let _theirs = must_reserve(&other, 25);
-    // One of the four is released, but another connection now holds memory too.
+    // One of the five is released, but another connection now holds memory too.
     drop(first.pop());
     assert!(poll(&mut more).is_none());
-    first.truncate(2);
+    first.truncate(3);
     let more = poll(&mut more).expect("granted");
-    assert_eq!(memory.0.0.shares.pools.responses.held(), 55);
+    assert_eq!(memory.0.0.shares.pools.responses.held(), 65);
     // The response is larger than expected.
     let more = more.start_sending(60);
-    assert_eq!(memory.0.0.shares.pools.responses.held(), 105);
+    assert_eq!(memory.0.0.shares.pools.responses.held(), 115);
     let mut third = must_wait(&memory.account(), 1);
     drop(more);
     assert!(poll(&mut third).is_some());
@@ -68,14 +73,14 @@ fn many_saturated_connections_leave_room_for_a_new_one() {
 fn requests_are_served_in_order_and_leave_nothing_behind() {
     let memory = TestMemory::new(100, LONG);
     let (one, other) = (memory.account(), memory.account());
-    let all = must_reserve(&one, 100);
+    let all = must_send(&one, 100);
     let (mut first, gone, mut third) =
-        (must_wait(&other, 60), must_wait(&other, 30), must_wait(&other, 10));
-    let all = all.start_sending(50);
+        (must_wait(&other, 50), must_wait(&other, 30), must_wait(&other, 10));
+    let all = all.start_sending(60);
     assert!(poll(&mut third).is_none(), "it came last");
     drop(gone);
-    let all = all.start_sending(40);
-    let held = poll(&mut first).expect("60 are left");
+    let all = all.start_sending(50);
+    let held = poll(&mut first).expect("50 are left");
     assert!(poll(&mut third).is_none());
     drop((held, all, first));
     drop(third);
@@ -88,8 +93,8 @@ fn requests_are_served_in_order_and_leave_nothing_behind() {
 fn small_requests_overtake_a_large_one_but_do_not_starve_it() {
     for (timeout, overtakes) in [(LONG, true), (Duration::ZERO, false)] {
         let memory = TestMemory::new(100, timeout);
-        let all = must_reserve(&memory.account(), 100);
-        let mut large = must_wait(&memory.account(), 60);
+        let all = must_send(&memory.account(), 100);
+        let mut large = must_wait(&memory.account(), 50);
         let mut small = must_wait(&memory.account(), 10);
         let rest = all.start_sending(80);
         assert_eq!(poll(&mut small).is_some(), overtakes);
@@ -102,7 +107,7 @@ fn small_requests_overtake_a_large_one_but_do_not_starve_it() {
 fn local_reads_have_bounded_spare_memory() {
     let memory = TestMemory::new(1600, LONG);
     let accounts = [memory.account(), memory.account(), memory.account()];
-    let blocked = must_reserve(&accounts[0], 1600);
+    let blocked = must_send(&accounts[0], 1600);
     let _waits = must_wait(&accounts[0], 1);
     let read = |at: usize, bytes| -> PendingReservation {
         let account = accounts[at].clone();
@@ -128,10 +133,10 @@ fn one_connection_cannot_fill_the_memory_for_requests() {
     const BYTES: usize = 256 << 20;
     let memory = TestMemory::new(100, LONG);
     let (one, other) = (memory.account(), memory.account());
-    let half = one.hold_request(BYTES / 2).expect("free");
+    let most = one.hold_request(BYTES / 3 * 2).expect("free");
     assert!(one.hold_request(UNCHARGED_BYTES + 1).is_err() && one.hold_request(1).is_ok());
-    assert!(other.hold_request(BYTES / 4).is_ok());
-    drop(half);
+    assert!(other.hold_request(BYTES / 5).is_ok());
+    drop(most);
     assert!(one.hold_request(UNCHARGED_BYTES + 1).is_ok());
 }
 
@@ -183,7 +188,8 @@ fn a_backup_client_may_stall_for_longer() {
     let backup = must_reserve(&account, 1).start_sending_backup();
     assert!(account.is_sending());
     assert_eq!(memory.0.0.shares.pools.responses.held(), 0);
-    let _made = must_reserve(&account, 90);
+    let _made = must_reserve(&account, 50);
+    let _other = must_reserve(&memory.account(), 40);
     let _waits = must_wait(&memory.account(), 20);
     for _ in 0..3 {
         assert!((0..STALL_ROUNDS_MAX).all(|_| !account.begin_round()));
@@ -198,10 +204,10 @@ fn a_slow_client_times_out_sooner_while_it_blocks_others() {
     // With a zero timeout, every waiter has waited for a full round.
     let memory = TestMemory::new(100, Duration::ZERO);
     let (slow, other) = (memory.account(), memory.account());
-    let held = must_reserve(&slow, 50).start_sending(50);
+    let held = must_send(&slow, 55);
     let more = must_wait(&slow, 10);
     assert!(!slow.begin_round() && !slow.begin_round(), "it only blocks itself");
-    let waits = must_wait(&other, 60);
+    let waits = must_wait(&other, 50);
     assert!(slow.begin_round());
     held.received(20);
     assert!(!slow.begin_round(), "it made progress in the last round");
@@ -216,9 +222,8 @@ fn a_waiter_with_a_large_reservation_does_not_evict_a_slow_client() {
     // With a zero timeout, every waiter has waited for a full round.
     let memory = TestMemory::new(1000, Duration::ZERO);
     let (slow, large, small) = (memory.account(), memory.account(), memory.account());
-    let _held =
-        [must_reserve(&slow, 400).start_sending(400), must_reserve(&large, 200).start_sending(200)];
-    let _waits = must_wait(&large, 100);
+    let _held = [must_send(&slow, 400), must_send(&large, 200)];
+    let _waits = must_wait(&large, 150);
     assert!((0..=ROUNDS_MAX).all(|_| !slow.begin_round()), "it waits for its own client");
     let _waits = must_wait(&small, 401);
     assert!(slow.begin_round());
@@ -228,8 +233,7 @@ fn a_waiter_with_a_large_reservation_does_not_evict_a_slow_client() {
 fn a_slow_client_gets_more_time_if_waiters_hold_as_much_memory() {
     let memory = TestMemory::new(1000, Duration::ZERO);
     let accounts: Vec<Account> = (0..18).map(|_| memory.account()).collect();
-    let _held: Vec<Reservation> =
-        accounts.iter().map(|account| must_reserve(account, 50).start_sending(50)).collect();
+    let _held: Vec<Reservation> = accounts.iter().map(|account| must_send(account, 50)).collect();
     let _waits = must_wait(&accounts[0], 50);
     assert!((0..ROUNDS_MAX).all(|_| !accounts[1].begin_round()));
     assert!(accounts[1].begin_round());
@@ -238,7 +242,7 @@ fn a_slow_client_gets_more_time_if_waiters_hold_as_much_memory() {
 #[test]
 fn small_responses_never_wait_on_an_idle_connection() {
     let memory = TestMemory::new(SMALL_DIVISOR, LONG);
-    let _all = must_reserve(&memory.account(), SMALL_DIVISOR);
+    let _all = must_send(&memory.account(), SMALL_DIVISOR);
     let _waits = must_wait(&memory.account(), 2);
     let account = memory.account();
     let _short = must_reserve(&account, 1);
@@ -248,7 +252,7 @@ fn small_responses_never_wait_on_an_idle_connection() {
 #[test]
 fn a_request_that_needs_less_is_found_behind_many_that_need_more() {
     let memory = TestMemory::new(1000, LONG);
-    let held = must_reserve(&memory.account(), 1000);
+    let held = must_send(&memory.account(), 1000);
     let enqueue = |bytes| must_wait(&memory.account(), bytes);
     let _large: Vec<PendingReservation> = (0..OVERTAKEN_MAX / 2).map(|_| enqueue(500)).collect();
     let held = held.start_sending(600);

@@ -39,6 +39,7 @@ use cored_store::types::{Position, Revision};
 use super::reclaim::remove_in_steps;
 use super::{BuildError, Checkpoints, failed_in, file_id, list};
 use crate::file_system::{Access, Advice, File};
+use crate::sizing;
 
 mod request;
 #[cfg(test)]
@@ -256,6 +257,9 @@ impl Checkpoints {
         }
         // The next startup would fail on a control state that does not decode.
         CheckpointState::of(&manifest).map_err(|error| corrupt(error.to_string()))?;
+        // It would also fail if the index does not fit in memory.
+        sizing::require_to_start(sizing::index_bytes(&manifest.contents))
+            .map_err(|error| failed_in(&path)(io::Error::new(io::ErrorKind::OutOfMemory, error)))?;
         let mut manifest = Manifest { number, member: self.identity.member, ..manifest };
         self.make_room(&manifest, request)?;
         let mut file = Download::create(self, &path)?;

@@ -18,12 +18,14 @@ pub struct GrowthMeter {
     log_bytes: u64,
     /// The part of the total usage that was already reported or belongs to an earlier checkpoint.
     reported: Growth,
+    /// The memory of the shards' leased keys, as last published.
+    leased_bytes: u64,
 }
 
 impl GrowthMeter {
     /// `found_bytes` is the size of the logs that no checkpoint covered at startup.
     pub fn new(found_bytes: u64) -> GrowthMeter {
-        GrowthMeter { log_bytes: found_bytes, reported: Growth::default() }
+        GrowthMeter { log_bytes: found_bytes, ..GrowthMeter::default() }
     }
 
     pub fn logged(&mut self, bytes: u64) {
@@ -33,6 +35,10 @@ impl GrowthMeter {
     /// Reports the growth since the last report. `last` is set at shutdown.
     pub fn report(&mut self, core: &mut Core, last: bool, fx: &mut Effects) {
         let growth = self.take(core);
+        let shards = core.lanes.iter().map(|state| &state.shard);
+        let leased_bytes = shards.map(|shard| shard.attached().memory_bytes()).sum();
+        let before_bytes = std::mem::replace(&mut self.leased_bytes, leased_bytes);
+        core.order.usage().memory.change_leased_bytes(before_bytes, leased_bytes);
         // An idle core sends nothing, so as not to wake the coordinator. The coordinator reports
         // even zero growth to itself, because each report recomputes the write limit.
         if last || core.is_coordinator() || growth.log_bytes > 0 || growth.memory_bytes > 0 {

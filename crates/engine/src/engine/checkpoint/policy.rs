@@ -1,6 +1,9 @@
 //! Decides when a checkpoint is due. The policy is arithmetic on sizes and times: it has no access
 //! to a core, and sends no messages.
 //!
+//! Three quantities have a limit: the logs, the new versions, and the bytes that a checkpoint would
+//! reclaim. A shortage of memory or space lowers a limit.
+//!
 //! *New versions* are the key versions that are in memory and not yet in a checkpoint. *Growth* is
 //! their memory, and the bytes written to the logs. A checkpoint's *blocks* hold its index, and its
 //! *freeze* is the moment that fixes its contents.
@@ -11,7 +14,7 @@ use cored_store::types::Revision;
 use super::reason::Reason;
 use super::write_limit;
 use crate::engine::message::checkpoint::Growth;
-use crate::engine::turn::{Memory, Pressure};
+use crate::memory::Memory;
 
 /// The minimum time from one checkpoint to another whose only purpose is to free disk space or
 /// memory. Such a checkpoint may free nothing, and would otherwise be repeated immediately.
@@ -31,9 +34,8 @@ const STOP_MIN_BYTES: u64 = 1 << 20;
 /// the logs.
 const QUICK_MAX_BYTES: u64 = 1 << 30;
 
-/// `Reason::HalfGarbage` applies only if the latest checkpoint holds at least this many bytes of
-/// keys and values.
-const GARBAGE_MIN_BYTES: u64 = 16 << 20;
+/// Without a shortage, a checkpoint must reclaim half of the latest one, and at least this much.
+const RECLAIMED_BYTES_MIN: u64 = 8 << 20;
 
 /// While the disk is full, a checkpoint starts whenever the logs reach this size. The logs keep
 /// growing on a full disk, because deletions are still allowed.
@@ -43,35 +45,8 @@ const FULL_LOG_BYTES: u64 = 16 << 20;
 /// move. Sending this much to another core takes about a second.
 const MOVED_BYTES_MAX: u64 = 512 << 20;
 
-/// Clients count as writing once the logs have grown by this much since the last freeze.
-/// `Reason::EarlyForLogs` depends on the time since then; see `EARLY_BYTES_PER_MS`.
-const WRITING_LOG_BYTES: u64 = 1 << 20;
-
-/// A checkpoint is due when new versions use 1/6 of the memory available to them. The 6 is 3 × 2:
-/// the versions can grow to three times the threshold before the checkpoint is complete, and
-/// recovery from a crash at that point needs twice as much, because it also holds their log
-/// entries.
-const ROOM_PER_DUE_BYTE: u64 = 6;
-
-/// However little memory is free, the memory threshold for a checkpoint is at least
-/// `Memory::versions_bytes_max` divided by this.
-const DUE_SHRINKS_BY_MAX: u64 = 8;
-
-/// An early checkpoint (see [`Reason::is_early`]) starts when the logs exceed the store's size by
-/// this much.
-const EARLY_LOG_BYTES: u64 = 16 << 20;
-
-/// `Reason::EarlyForLogs` also requires that clients have been writing for one second per MB of the
-/// store. This keeps the cost of such checkpoints well below 1 % of a CPU. A store that keeps
-/// growing by more than 1 MB per second never meets this condition.
-const EARLY_BYTES_PER_MS: u64 = 1_000;
-
-/// An early checkpoint also starts when the memory of new versions reaches both this size and
-/// `EARLY_MEMORY_FACTOR` times the size of the blocks that the last checkpoint wrote. Those blocks
-/// are the estimated cost of an extra checkpoint. Values add no cost, because each is written once
-/// however many checkpoints there are.
-const EARLY_MEMORY_BYTES: u64 = 32 << 20;
-const EARLY_MEMORY_FACTOR: u64 = 4;
+/// While memory is short, the limit on the new versions is divided by this.
+const SHORTAGE_DIVISOR: u64 = 8;
 
 /// The limits, and the usage that has accumulated since the latest checkpoint.
 pub struct Policy {
@@ -80,6 +55,12 @@ pub struct Policy {
     /// See `EngineSettings::scales_wal_limit`.
     scales_wal_limit: bool,
     pub memory: Memory,
+    /// The stored data besides the index: leases and their keys, users and limits.
+    pub other_stored_bytes: u64,
+    /// Whether the stored data is too large for another member. Only a leader knows.
+    pub is_too_large_elsewhere: bool,
+    /// Whether the checkpoint in progress has failed at least once.
+    has_failed: bool,
     latest: CheckpointSizes,
     /// The latest checkpoint has no history below this revision.
     compacted: Revision,
@@ -88,8 +69,6 @@ pub struct Policy {
     /// The usage that the checkpoint in progress covers, which was reported before its freeze.
     /// Reset when that checkpoint has been built.
     frozen: Growth,
-    /// When the logs' growth since the last freeze reached [`WRITING_LOG_BYTES`], if it has.
-    writing_since_ms: Option<u64>,
     /// The earliest time for a checkpoint whose only purpose is to free disk space or memory.
     shrink_at_ms: u64,
 }
@@ -99,7 +78,6 @@ pub struct Policy {
 struct CheckpointSizes {
     logical_bytes: u64,
     block_bytes: u64,
-    written_block_bytes: u64,
     index_bytes: u64,
     last_deleted_bytes: u64,
 }
@@ -108,24 +86,15 @@ struct CheckpointSizes {
 #[derive(Clone, Copy, Default)]
 pub struct Observation {
     pub now_ms: u64,
-    /// Whether the member serves clients.
-    pub is_open: bool,
     /// The store's size without garbage.
     pub in_use_bytes: u64,
-    pub is_quota_half_full: bool,
     /// A new checkpoint could drop the history below this revision.
     pub collectable: Revision,
-    /// Whether the latest checkpoint keeps compacted versions for reads that have since finished.
-    pub has_released_versions: bool,
-    /// See [`Checkpoint::needs_repair`].
-    pub needs_repair: bool,
+    /// Whether the quota is half used, and the latest checkpoint keeps compacted versions for reads
+    /// that have since finished. Its garbage is only estimated, so they may count toward the quota.
+    pub is_quota_short: bool,
     /// See [`Checkpoint::needs_cleaning`].
     pub needs_cleaning: bool,
-    /// Whether a defragmentation could make a checkpoint copy fit, either by freeing space for a
-    /// copy to this member, or by shrinking the checkpoint that a peer wants to copy.
-    pub copy_needs_room: bool,
-    /// Whether a downgrade is waiting for a checkpoint in the older formats.
-    pub needs_older_formats: bool,
 }
 
 impl Policy {
@@ -134,96 +103,54 @@ impl Policy {
             checkpoint_bytes,
             scales_wal_limit,
             memory,
+            other_stored_bytes: 0,
+            is_too_large_elsewhere: false,
+            has_failed: false,
             latest: CheckpointSizes::default(),
             compacted: Revision::default(),
             grown: Growth::default(),
             frozen: Growth::default(),
-            writing_since_ms: None,
             shrink_at_ms: 0,
         }
     }
 
-    /// Returns the first reason for which a checkpoint is due, given that none is in progress.
+    /// Returns the quantity that has reached its limit, if any.
     pub fn due(&self, observed: &Observation) -> Option<Reason> {
-        let thresholds = self.thresholds();
-        let has_new_compaction = self.has_new_compaction(observed.collectable);
-        let may_shrink = self.may_shrink(observed.now_ms);
-
-        // The latest checkpoint holds compacted versions that no read needs any longer. A
-        // checkpoint's garbage is only estimated, so those versions may count toward the quota
-        // until a new checkpoint omits them.
-        if observed.has_released_versions && observed.is_quota_half_full {
-            return Some(Reason::VersionsReleased);
+        if let Some(reason) = self.due_for_growth() {
+            return Some(reason);
         }
-        if self.grown.memory_bytes >= thresholds.memory_bytes {
-            return Some(Reason::ManyVersions);
+        let is_short = self.is_short_of_room() || observed.is_quota_short;
+        let logical_bytes = self.latest.logical_bytes;
+        let limit_bytes = if is_short { 0 } else { (logical_bytes / 2).max(RECLAIMED_BYTES_MIN) };
+        let has_garbage = self.has_new_compaction(observed.collectable)
+            && logical_bytes.saturating_sub(observed.in_use_bytes) >= limit_bytes;
+        if self.may_shrink(observed.now_ms) && (has_garbage || observed.needs_cleaning) {
+            return Some(Reason::Reclaimable);
         }
-        if self.grown.log_bytes >= thresholds.log_bytes {
-            return Some(Reason::LargeLogs);
-        }
-        if observed.needs_repair {
-            return Some(Reason::CorruptFile);
-        }
-        if may_shrink && observed.copy_needs_room {
-            return Some(Reason::RoomForCopy);
-        }
-        let stored_bytes = self.latest.logical_bytes;
-        let is_half_garbage = observed.in_use_bytes < stored_bytes / 2;
-        if is_half_garbage && stored_bytes >= GARBAGE_MIN_BYTES && has_new_compaction {
-            return Some(Reason::HalfGarbage);
-        }
-        if may_shrink && observed.needs_cleaning {
-            return Some(Reason::SegmentGarbage);
-        }
-        if may_shrink && self.is_memory_short() && has_new_compaction {
-            return Some(Reason::ShortMemory);
-        }
-        let frees_memory = has_new_compaction || self.grown.memory_bytes > 0;
-        if may_shrink && self.full_memory().is_some() && frees_memory {
-            return Some(Reason::FullMemory);
-        }
-        if observed.needs_older_formats {
-            return Some(Reason::Downgrade);
-        }
-        self.due_early(observed)
+        None
     }
 
-    fn due_early(&self, observed: &Observation) -> Option<Reason> {
-        // Until the member serves, a checkpoint would compete with the replay, and cover only the
-        // entries replayed so far.
-        if !self.scales_wal_limit || !observed.is_open {
-            return None;
+    /// Like [`Policy::due`], for the two quantities that can reach their limits between two ticks.
+    pub fn due_for_growth(&self) -> Option<Reason> {
+        let thresholds = self.thresholds();
+        if self.grown.memory_bytes >= thresholds.memory_bytes.max(1) {
+            return Some(Reason::Versions);
         }
-        let store_bytes = observed.in_use_bytes.max(self.latest.block_bytes);
-        if self.grown.log_bytes >= store_bytes + EARLY_LOG_BYTES
-            && let Some(since_ms) = self.writing_since_ms
-            && observed.now_ms >= since_ms + store_bytes / EARLY_BYTES_PER_MS
-        {
-            return Some(Reason::EarlyForLogs);
-        }
-        if self.grown.memory_bytes >= self.early_memory_bytes() {
-            return Some(Reason::EarlyForMemory);
+        if self.grown.log_bytes >= thresholds.log_bytes.max(1) {
+            return Some(Reason::Logs);
         }
         None
     }
 
     /// The growth at which the next checkpoint is due. The log threshold can scale with the size of
-    /// the blocks, so that a large index is not rewritten for a small log. The memory threshold is
-    /// a share of the memory available to new versions: what is free, plus what they already use.
+    /// the blocks, so that a large index is not rewritten for a small log.
     pub fn thresholds(&self) -> Growth {
         let scaled_bytes = if self.scales_wal_limit { self.latest.block_bytes } else { 0 };
-        let room_bytes = self.memory.room_bytes.saturating_add(self.pending_memory_bytes());
-        let affordable_bytes = room_bytes / ROOM_PER_DUE_BYTE;
-        let bytes_max = self.memory.versions_bytes_max;
+        let divisor = if self.memory.is_short { SHORTAGE_DIVISOR } else { 1 };
         Growth {
             log_bytes: self.checkpoint_bytes.max(scaled_bytes),
-            memory_bytes: affordable_bytes.clamp(bytes_max / DUE_SHRINKS_BY_MAX, bytes_max),
+            memory_bytes: self.memory.versions_bytes_max / divisor,
         }
-    }
-
-    /// The memory of new versions at which an early checkpoint starts.
-    fn early_memory_bytes(&self) -> u64 {
-        EARLY_MEMORY_BYTES.max(EARLY_MEMORY_FACTOR * self.latest.written_block_bytes)
     }
 
     /// The memory used by versions that are not in a complete checkpoint yet.
@@ -271,62 +198,77 @@ impl Policy {
         self.latest.block_bytes + self.grown.log_bytes <= QUICK_MAX_BYTES
     }
 
-    /// Whether the memory pressure requires throttling writes. `Usage::is_short_of_memory` holds
-    /// only at a higher pressure.
-    pub fn is_memory_short(&self) -> bool {
-        self.memory.pressure >= Pressure::Moderate
-    }
-
-    /// The reason why this member's memory is too full for further writes, or `None` if it is not.
-    pub fn full_memory(&self) -> Option<&'static str> {
+    /// The memory of the stored data.
+    pub fn stored_bytes(&self) -> u64 {
         // Exclude the tombstones at the checkpoint's own revision, which no compaction can remove
         // before another write. If they counted, deleting keys and compacting would not be enough
         // for puts to resume.
         let index_bytes = self.latest.index_bytes.saturating_sub(self.latest.last_deleted_bytes);
-        if index_bytes > self.memory.index_bytes_max {
-            return Some("the index has reached its limit");
+        index_bytes + self.other_stored_bytes
+    }
+
+    /// Whether garbage keeps a member full or short of memory.
+    pub fn is_short_of_room(&self) -> bool {
+        self.memory.is_short || self.full_memory().is_some() || self.is_too_large_elsewhere
+    }
+
+    /// The reason why this member has no memory for further writes, or `None` if it has.
+    pub fn full_memory(&self) -> Option<&'static str> {
+        if self.stored_bytes() >= self.memory.stored_bytes_max {
+            return Some("the stored data has reached its limit");
         }
-        if self.memory.pressure == Pressure::Full {
-            return Some("the process has nearly reached its limit");
+        if self.has_failed && self.overflows() {
+            return Some("new versions have filled it, because checkpoints fail");
         }
         None
     }
 
-    /// The progress, in percent, that the current build must have made by now to finish before
-    /// client writes are throttled.
-    pub fn build_percent(&self, is_early: bool) -> u8 {
-        let mut thresholds = self.thresholds();
-        if is_early {
-            // An early checkpoint should be complete when the next early one is due.
-            thresholds.memory_bytes = thresholds.memory_bytes.min(self.early_memory_bytes());
-        }
-        write_limit::build_percent(thresholds, self.grown)
+    /// Whether writes and range deletions must wait for the checkpoint. They do not wait for one that
+    /// has failed: the disk may be full, and deleting is the way to free it.
+    pub fn awaits_checkpoint(&self) -> bool {
+        !self.has_failed && self.overflows()
     }
 
-    pub fn add_growth(&mut self, growth: Growth, now_ms: u64) {
+    fn overflows(&self) -> bool {
+        self.memory.overflows(self.stored_bytes(), self.pending_memory_bytes())
+    }
+
+    /// See [`Memory::is_exhausted`].
+    pub fn is_exhausted(&self) -> bool {
+        let stored_bytes = self.latest.index_bytes + self.other_stored_bytes;
+        self.memory.is_exhausted(stored_bytes, self.pending_memory_bytes())
+    }
+
+    /// The progress, in percent, that the current build must have made by now to finish before
+    /// client writes are throttled.
+    pub fn build_percent(&self) -> u8 {
+        write_limit::build_percent(self.thresholds(), self.grown)
+    }
+
+    pub fn add_growth(&mut self, growth: Growth) {
         self.grown.add(growth);
-        if self.writing_since_ms.is_none() && self.grown.log_bytes >= WRITING_LOG_BYTES {
-            self.writing_since_ms = Some(now_ms);
-        }
     }
 
     /// Attributes the growth so far to the checkpoint that is being frozen.
     pub fn on_frozen(&mut self) {
         self.frozen.add(std::mem::take(&mut self.grown));
-        self.writing_since_ms = None;
     }
 
     /// Called when a complete checkpoint, without the history below `compacted`, is durable.
     pub fn on_built(&mut self, compacted: Revision) {
         self.frozen = Growth::default();
         self.compacted = compacted;
+        self.has_failed = false;
+    }
+
+    pub fn on_failed(&mut self) {
+        self.has_failed = true;
     }
 
     pub fn set_latest(&mut self, latest: &Checkpoint) {
         self.latest = CheckpointSizes {
             logical_bytes: latest.logical_bytes(),
             block_bytes: latest.block_bytes(),
-            written_block_bytes: latest.written_block_bytes(),
             index_bytes: latest.index_bytes(),
             last_deleted_bytes: latest.last_deleted_bytes(),
         };
@@ -344,36 +286,37 @@ mod tests {
 
     fn grown_by(log_mib: u64, memory_mib: u64) -> Policy {
         let mut policy = Policy::new(256 << 20, true, Memory::ample(64 << 20));
-        policy.add_growth(Growth { log_bytes: log_mib << 20, memory_bytes: memory_mib << 20 }, 0);
+        policy.add_growth(Growth { log_bytes: log_mib << 20, memory_bytes: memory_mib << 20 });
         policy
     }
 
     #[test]
     fn a_checkpoint_is_due_at_either_threshold() {
-        let replaying = Observation::default();
-        assert_eq!(grown_by(255, 63).due(&replaying), None);
-        assert_eq!(grown_by(256, 63).due(&replaying), Some(Reason::LargeLogs));
-        assert_eq!(grown_by(256, 64).due(&replaying), Some(Reason::ManyVersions));
+        let observed = Observation::default();
+        assert_eq!(grown_by(255, 63).due(&observed), None);
+        assert_eq!(grown_by(256, 63).due(&observed), Some(Reason::Logs));
+        assert_eq!(grown_by(256, 64).due(&observed), Some(Reason::Versions));
     }
 
     #[test]
-    fn an_early_checkpoint_waits_until_it_is_cheap() {
-        let serving = Observation { is_open: true, in_use_bytes: 1_000_000, ..Default::default() };
-        let later = Observation { now_ms: 1_000, ..serving };
-        assert_eq!(grown_by(17, 0).due(&serving), None);
-        assert_eq!(grown_by(17, 0).due(&later), Some(Reason::EarlyForLogs));
-        assert_eq!(grown_by(0, 32).due(&serving), Some(Reason::EarlyForMemory));
+    fn a_shortage_lowers_the_limits() {
+        let compacted = Observation { collectable: Revision(5), ..Default::default() };
+        let mut policy = grown_by(0, 0);
+        assert_eq!(policy.due(&compacted), None);
+        policy.memory.is_short = true;
+        assert_eq!(policy.due(&Observation::default()), None, "nothing could be reclaimed");
+        assert_eq!(policy.due(&compacted), Some(Reason::Reclaimable));
+        policy.add_growth(Growth { log_bytes: 0, memory_bytes: 8 << 20 });
+        assert_eq!(policy.due(&compacted), Some(Reason::Versions));
     }
 
     #[test]
-    fn cleaning_pauses_after_a_checkpoint_but_a_repair_does_not() {
+    fn reclaiming_pauses_after_a_checkpoint() {
         let mut policy = grown_by(0, 0);
         policy.on_finished(0);
         let dirty = Observation { needs_cleaning: true, ..Default::default() };
         let later = Observation { now_ms: SHRINK_INTERVAL_MS, ..dirty };
-        let corrupt = Observation { needs_repair: true, ..dirty };
         assert_eq!(policy.due(&dirty), None);
-        assert_eq!(policy.due(&later), Some(Reason::SegmentGarbage));
-        assert_eq!(policy.due(&corrupt), Some(Reason::CorruptFile));
+        assert_eq!(policy.due(&later), Some(Reason::Reclaimable));
     }
 }

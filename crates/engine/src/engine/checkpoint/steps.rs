@@ -33,15 +33,13 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
 /// decides which older entries the lanes may now evict. If the checkpoint is partial, only the
 /// shards switch: it is not durable, so the log and the entries are still needed.
 ///
-/// `is_early` is set if the checkpoint was taken before any limit required it. After an early
-/// checkpoint, or while a peer is copying any checkpoint, the lanes keep older entries for their
-/// peers, unless the entries in memory exceed `copied_bytes_max`.
+/// While a peer is copying a checkpoint, the lanes keep the older entries for it, unless the entries
+/// in memory exceed `copied_bytes_max`.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
     checkpoint: &Arc<Checkpoint>,
     cuts: Arc<[Cut]>,
-    is_early: bool,
     copied_bytes_max: u64,
     fx: &mut Effects,
 ) {
@@ -58,11 +56,7 @@ pub fn swap(
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
         // Advancing `older_checkpoint_index` lets `evict_entries` drop entries that a peer lacks.
-        // In these two cases, it advances only if too many entries are in memory:
-        // - A peer is copying a checkpoint, and will need the entries after that checkpoint.
-        // - This checkpoint is early. Early checkpoints are so frequent that even a briefly paused
-        //   peer would lose the entries that it needs.
-        if !(is_peer_copying || is_early) || has_too_many {
+        if !is_peer_copying || has_too_many {
             state.older_checkpoint_index = older;
         }
     }

@@ -1,4 +1,4 @@
-//! Computes the rate limit for client writes during a checkpoint build, or while memory is short.
+//! Computes the rate limit for client writes during a checkpoint build.
 //!
 //! Until a build finishes, memory and the log hold both the versions being checkpointed and those
 //! written since. Crash recovery must fit all of them in memory, so writes slow down as the total
@@ -9,6 +9,7 @@
 
 use crate::engine::message::checkpoint::Growth;
 use crate::engine::requests::backpressure::WRITE_BYTES_MIN;
+use crate::memory::VERSIONS_PER_THRESHOLD;
 
 /// During a build, the logs may exceed the size that makes a checkpoint due by at least this much.
 const LOG_HEADROOM_BYTES: u64 = 64 << 20;
@@ -25,7 +26,8 @@ const HEADROOM_MS: u64 = 2_000;
 pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Option<u64> {
     let Growth { log_bytes, memory_bytes } = grown;
     // Frozen and new versions together may use 3 × `due`, and the new ones alone 1.5 × `due`.
-    let memory_max = (due.memory_bytes.saturating_mul(3).saturating_sub(frozen.memory_bytes))
+    let all_max = due.memory_bytes.saturating_mul(VERSIONS_PER_THRESHOLD);
+    let memory_max = (all_max.saturating_sub(frozen.memory_bytes))
         .min(due.memory_bytes.saturating_add(due.memory_bytes / 2));
     // Frozen and new logs together may use 2 × `due`, or `due` + `LOG_HEADROOM_BYTES` if more.
     let log_max = due.log_bytes.saturating_add(due.log_bytes.max(LOG_HEADROOM_BYTES));
@@ -39,13 +41,7 @@ pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Op
     let log_left = log_max.saturating_sub(log_bytes);
     let log_left = log_left as f64 * memory_bytes as f64 / log_bytes.max(1) as f64;
     let left = memory_left.min(log_left as u64);
-    Some(bytes_per_s_for_room(left, cores))
-}
-
-/// Returns the per-core write limit while memory is short, whether or not a checkpoint is being
-/// built: the rate that would use up `room_bytes` in [`HEADROOM_MS`].
-pub fn bytes_per_s_for_room(room_bytes: u64, cores: u16) -> u64 {
-    (room_bytes.saturating_mul(1000) / HEADROOM_MS / u64::from(cores)).max(WRITE_BYTES_MIN)
+    Some((left.saturating_mul(1000) / HEADROOM_MS / u64::from(cores)).max(WRITE_BYTES_MIN))
 }
 
 /// Returns the progress, in percent, that a build must have made by now to finish before writes are

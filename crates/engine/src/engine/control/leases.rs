@@ -74,7 +74,7 @@ impl Leases {
             if core.control.leases.owned_by(&user) + uncounted >= max {
                 return core.reply_after_writes(origin, Err(TxnError::TooManyLeases.into()));
             }
-            if self.owners_bytes(core) >= core.order.usage().control_bytes_max() {
+            if self.owners_bytes(core) >= core.order.usage().memory.control_bytes_max() {
                 return core.reply_state(origin, Err(Error::NoSpace));
             }
             owner = Some(user);

@@ -54,16 +54,9 @@ impl ProposedState {
         changes
     }
 
-    /// Clears the alarms of type `kind` for each member whose ID satisfies `is_over`.
-    pub fn clear(
-        &mut self,
-        core: &mut Core,
-        records: &mut ControlRecords,
-        kind: i32,
-        is_over: impl Fn(u64) -> bool,
-    ) {
-        let over =
-            self.alarms.logged().filter(|(alarm, member)| *alarm == kind && is_over(*member));
+    /// Clears the alarms of type `kind` of all members.
+    pub fn clear(&mut self, core: &mut Core, records: &mut ControlRecords, kind: i32) {
+        let over = self.alarms.logged().filter(|(alarm, _)| *alarm == kind);
         for (alarm, member) in over.collect::<Vec<_>>() {
             self.alarms.set(alarm, member, false);
             records.log(core, Control::Alarm { member, alarm, on: false }, OnEffect::Nothing);
@@ -158,7 +151,7 @@ impl ProposedState {
         command: &auth::Command,
     ) {
         let change = self.auth.check_admin(by).and_then(|()| self.auth.change(command));
-        let bytes_max = core.order.usage().control_bytes_max();
+        let bytes_max = core.order.usage().memory.control_bytes_max();
         let (control, reply) = match change {
             Ok(Some(change)) if self.auth.would_exceed(&change, bytes_max) => {
                 (Control::NoOp, Err(Error::NoSpace))
@@ -191,7 +184,7 @@ impl ProposedState {
         changed.apply(&changes);
         let shards = usize::from(core.lane_count);
         let bytes = changed.memory_bytes(shards);
-        let bytes_max = core.order.usage().control_bytes_max();
+        let bytes_max = core.order.usage().memory.control_bytes_max();
         if bytes > bytes_max && bytes > self.limits.memory_bytes(shards) {
             return core.reply_state(origin, Err(Error::NoSpace));
         }

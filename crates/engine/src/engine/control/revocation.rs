@@ -32,7 +32,7 @@ use cored_store::auth::{self, ForbiddenKeys};
 use cored_store::lease;
 use cored_store::probe::{probe, probe_if};
 use cored_store::redo::{self, Change, Control, Record, Write};
-use cored_store::txn::{TxnError, reads};
+use cored_store::txn::TxnError;
 use cored_store::types::{KeyRange, LaneId, LeaseId};
 
 use crate::engine::message::control::Message;
@@ -213,7 +213,8 @@ impl LeaseRevocations {
                 }
             }
         }
-        self.is_under_way = !self.waiting.is_empty() && core.deletions_max > 0;
+        self.is_under_way =
+            !self.waiting.is_empty() && !core.order.usage().memory.awaits_checkpoint();
         self.is_under_way
     }
 
@@ -359,13 +360,12 @@ impl LeaseRevocations {
 
 /// The limit on the keys that one operation deletes. Leases must expire even if the memory is full,
 /// so the limit derives from the largest range deletion that a full member still admits. A
-/// revocation holds twice as many copies of each key as a range deletion does, so its keys may take
-/// only half as many bytes.
+/// revocation holds four copies of each key.
 fn key_limit(core: &Core) -> KeyLimit {
-    let memory_bytes = reads::guaranteed_deletion_bytes(core.order.usage().deleted_key_bytes());
+    let memory_bytes = core.order.usage().memory.full_deletion_bytes_max() as usize;
     KeyLimit {
-        keys: core.limits.lease_keys.min(memory_bytes / KEY_OVERHEAD_BYTES),
-        bytes: core.limits.lease_key_bytes.min(memory_bytes / 2),
+        keys: core.limits.lease_keys.min(memory_bytes / 2 / KEY_OVERHEAD_BYTES).max(1),
+        bytes: core.limits.lease_key_bytes.min(memory_bytes / 4).max(1),
     }
 }
 

@@ -1,46 +1,45 @@
 //! The coordinator's handling of members whose disk or memory is full.
 //!
-//! Each member reports the state of its disk and its memory to the leader, which decides:
+//! Each member reports the state of its disk and its memory to the leader. A member *has room* if
+//! neither is full, and its budget holds the leader's stored data. The leader decides:
 //!
 //! ```text
-//! condition                           action
-//! a quorum of voters has disk space   writes continue; a leader whose own disk is full transfers
-//!                                     the leadership
-//! no quorum has disk space            the leader raises an alarm for each voter with a full disk
-//! any member's memory is full         the leader raises an alarm for that member
+//! condition                     action
+//! a quorum of voters has room   writes continue; a leader without room transfers the leadership
+//! no quorum has room            the leader raises an alarm for each voter without room
 //! ```
 //!
 //! The alarm is [`FULL_MEMBER`], which clients see as `NOSPACE`. While it is raised, writes that
-//! grow the store are rejected, but deletions are allowed. The leader clears it once a quorum has
-//! disk space and the member no longer reports full memory.
+//! grow the store are rejected, but deletions are allowed.
 //!
-//! Every member must apply a deletion, so the member with the least memory determines how large a
-//! deletion may be. Each report therefore includes the member's limit on the index size.
-//!
-//! Disk and memory are treated differently because of how a member recovers. A member whose disk
-//! stays full keeps logging into its reserved space. Once that is used up, a log write fails and
-//! the process exits, but it can restart as soon as the disk has space. A member whose keys do not
-//! fit in its memory could not restart at all, so full memory on any one member is enough to stop
-//! writes.
+//! A member whose budget does not hold the stored data is *left behind*, unless a quorum needs it:
+//! the leader sends it no entries, so that it stays within its memory. It catches up once the data is
+//! small enough again. A member whose disk stays full keeps logging into its reserved space instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cored_store::redo::FULL_MEMBER;
 
 use super::{Coordinator, Leadership};
-use crate::engine::turn::{Effects, LogEvent, Memory};
+use crate::engine::message::checkpoint::Growth;
+use crate::engine::turn::{Effects, LogEvent};
 use crate::engine::{core::Core, peer_message::PeerMessage};
+use crate::memory::Memory;
 
 /// Interval at which a member resends its report, because messages can be lost.
 const REPORT_INTERVAL_MS: u64 = 1_000;
 
-/// A voter that has not reported for this long counts as having no disk space: writes cannot rely
-/// on it for a quorum.
-const DISK_SILENT_MS: u64 = 30_000;
+/// A voter that has not reported for this long counts as having no room: writes cannot rely on it for
+/// a quorum.
+const SILENT_MS: u64 = 30_000;
 
-/// A report of full memory expires after this long, so that a member that is down does not keep the
-/// alarm raised.
-const MEMORY_SILENT_MS: u64 = 5_000;
+/// After this long, the voters that were left behind get entries again, because a quorum may need
+/// them. Also how long a leader may be short of memory before it transfers the leadership.
+const GRACE_MS: u64 = 3 * REPORT_INTERVAL_MS;
+
+/// The memory of a lease on the coordinator and in checkpoints, and in each core's table.
+const LEASE_BYTES: u64 = 200;
+const LEASE_BYTES_PER_CORE: u64 = 56;
 
 /// Delay before another leadership transfer is attempted. The target may be unable to lead.
 const TRANSFER_RETRY_MS: u64 = 10_000;
@@ -50,13 +49,13 @@ const TRANSFER_RETRY_MS: u64 = 10_000;
 pub struct SpaceReport {
     pub is_disk_full: bool,
     pub is_memory_full: bool,
-    /// See [`Memory::index_bytes_max`].
-    pub index_bytes_max: u64,
+    /// See [`Memory::stored_bytes_max`].
+    pub stored_bytes_max: u64,
 }
 
 impl Default for SpaceReport {
     fn default() -> SpaceReport {
-        SpaceReport { is_disk_full: false, is_memory_full: false, index_bytes_max: u64::MAX }
+        SpaceReport { is_disk_full: false, is_memory_full: false, stored_bytes_max: u64::MAX }
     }
 }
 
@@ -68,8 +67,12 @@ pub struct OwnSpace {
     reported: Option<(SpaceReport, u64)>,
     /// When the report is sent again even if it has not changed.
     report_at_ms: u64,
-    /// When this member may next try to transfer the leadership because its disk is full.
+    /// When this member may next try to transfer the leadership because it is unfit.
     transfer_at_ms: u64,
+    /// Since when it has been short of memory, or its writes have waited for a checkpoint.
+    troubled_since_ms: Option<u64>,
+    /// The revision of the users and roles, and their memory, which is slow to compute.
+    auth: (u64, u64),
 }
 
 /// The leader's view of all members.
@@ -79,9 +82,11 @@ pub struct SpaceReports {
     reported: BTreeMap<u64, (SpaceReport, u64)>,
     /// When this member became the leader.
     since_ms: u64,
+    /// The size of the leader's stored data.
+    stored_bytes: u64,
 }
 
-/// What the leader knows about one member's disk, or about its memory.
+/// Whether a member has room, as far as the leader knows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Space {
     Free,
@@ -102,43 +107,62 @@ impl SpaceReports {
         self.reported.retain(|member, _| is_kept(*member));
     }
 
-    pub fn is_disk_full(&self, member: u64) -> bool {
-        self.reported.get(&member).is_some_and(|(report, _)| report.is_disk_full)
+    /// Whether `member` had no room at its last report.
+    pub fn is_full(&self, member: u64) -> bool {
+        let Some((report, _)) = self.reported.get(&member) else { return false };
+        report.is_disk_full || report.is_memory_full || self.is_too_small(member)
     }
 
-    /// The lowest limit on the index size that another member has reported, or `u64::MAX` if none
-    /// has. A silent member counts, because it will apply the same records when it returns.
-    fn index_bytes_max(&self, core: &Core) -> u64 {
-        let reports = core.members.others().filter_map(|member| self.reported.get(&member));
-        reports.map(|(report, _)| report.index_bytes_max).min().unwrap_or(u64::MAX)
+    fn is_too_small(&self, member: u64) -> bool {
+        self.stored_bytes >= self.stored_bytes_max(member)
     }
 
-    fn disk(&self, member: u64, now_ms: u64) -> Space {
-        self.space(member, now_ms, DISK_SILENT_MS, |report| report.is_disk_full)
+    fn stored_bytes_max(&self, member: u64) -> u64 {
+        self.reported.get(&member).map_or(u64::MAX, |(report, _)| report.stored_bytes_max)
     }
 
-    fn memory(&self, member: u64, now_ms: u64) -> Space {
-        self.space(member, now_ms, MEMORY_SILENT_MS, |report| report.is_memory_full)
-    }
-
-    fn space(
-        &self,
-        member: u64,
-        now_ms: u64,
-        silent_ms: u64,
-        is_full: fn(&SpaceReport) -> bool,
-    ) -> Space {
+    fn space(&self, member: u64, now_ms: u64, silent_ms: u64) -> Space {
         match self.reported.get(&member) {
             Some((_, at_ms)) if now_ms >= at_ms + silent_ms => Space::Silent,
-            Some((report, _)) if is_full(report) => Space::Full,
+            Some(_) if self.is_full(member) => Space::Full,
             Some(_) => Space::Free,
             None if now_ms >= self.since_ms + silent_ms => Space::Silent,
             None => Space::Unknown,
         }
     }
+
+    /// The other members that are too small for the stored data, and that no quorum needs.
+    fn left_behind(&self, core: &Core) -> BTreeSet<u64> {
+        let voters = &core.members.voters.voters;
+        let is_free = |voter: &&u64| self.space(**voter, core.now_ms(), GRACE_MS) == Space::Free;
+        let needs_all_voters = voters.iter().filter(is_free).count() < core.members.quorum();
+        let is_needed = |member: &u64| needs_all_voters && voters.contains(member);
+        core.members.others().filter(|it| self.is_too_small(*it) && !is_needed(it)).collect()
+    }
 }
 
 impl OwnSpace {
+    /// Whether its disk or memory makes this member a poor leader.
+    pub fn is_unfit(&self, now_ms: u64) -> bool {
+        let is_troubled = self.troubled_since_ms.is_some_and(|ms| now_ms >= ms + GRACE_MS);
+        self.space.is_disk_full || self.space.is_memory_full || is_troubled
+    }
+
+    /// The memory of the stored data besides the index.
+    fn other_stored_bytes(&mut self, core: &Core) -> u64 {
+        let control = &core.control;
+        if self.auth.0 != control.auth.revision() {
+            self.auth = (control.auth.revision(), control.auth.bytes() as u64);
+        }
+        let cores = u64::from(core.core_count);
+        let lease_bytes =
+            control.leases.len() as u64 * (LEASE_BYTES + cores * LEASE_BYTES_PER_CORE);
+        let owners_bytes = cores * control.leases.owners_bytes() as u64;
+        let limits_bytes = control.limits.memory_bytes(usize::from(core.lane_count)) as u64;
+        let leased_bytes = core.order.usage().memory.leased_bytes();
+        self.auth.1 + lease_bytes + owners_bytes + limits_bytes + leased_bytes
+    }
+
     /// Sends the report to the leader if the report or the leader has changed, or a resend is due.
     fn report(&mut self, core: &Core, fx: &mut Effects) {
         let leader = match core.lanes[0].group.leader() {
@@ -153,7 +177,8 @@ impl OwnSpace {
         }
         self.reported = Some((self.space, leader));
         self.report_at_ms = core.now_ms() + REPORT_INTERVAL_MS;
-        let SpaceReport { is_disk_full, is_memory_full, index_bytes_max } = self.space;
+        let SpaceReport { is_disk_full, is_memory_full, stored_bytes_max: index_bytes_max } =
+            self.space;
         let message = PeerMessage::Space { is_disk_full, is_memory_full, index_bytes_max };
         fx.peers.push((leader, message));
     }
@@ -174,6 +199,15 @@ impl Coordinator {
     pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
         if !core.is_stopping() {
             self.checkpoint.memory_changed(core, memory, fx);
+            self.check_space(core, fx);
+        }
+    }
+
+    /// Handles a core's report of its growth, which can fill the memory long before the next tick.
+    pub fn grown(&mut self, core: &mut Core, growth: Growth, last: bool, fx: &mut Effects) {
+        self.checkpoint.grown(core, growth, last, fx);
+        let is_full = self.checkpoint.full_memory().is_some();
+        if is_full && !self.own.space.is_memory_full && !core.is_stopping() {
             self.check_space(core, fx);
         }
     }
@@ -210,62 +244,83 @@ impl Coordinator {
         if self.own.space.is_disk_full {
             self.checkpoint.disk_full(core, false, fx);
         }
-        let full = self.checkpoint.full_memory();
+        self.check_own_memory(core, fx);
+        if core.is_leading() {
+            let spaces = &mut self.leading.spaces;
+            spaces.stored_bytes = self.checkpoint.policy().stored_bytes();
+            spaces.reported.insert(core.members.id, (self.own.space, core.now_ms()));
+            self.update_alarms(core);
+            self.transfer_if_unfit(core);
+        } else {
+            self.own.report(core, fx);
+        }
+        self.update_recipients(core, fx);
+    }
+
+    fn check_own_memory(&mut self, core: &Core, fx: &mut Effects) {
+        self.checkpoint.set_other_stored_bytes(self.own.other_stored_bytes(core));
+        let policy = self.checkpoint.policy();
+        let full = policy.full_memory();
         if self.own.space.is_memory_full != full.is_some() {
             self.own.space.is_memory_full = full.is_some();
-            core.order.usage().set_memory_full(full.is_some());
             fx.log_events.push(LogEvent::OwnMemory { full });
         }
-        self.own.space.index_bytes_max = self.checkpoint.policy().memory.index_bytes_max;
-        let others_bytes = self.leading.spaces.index_bytes_max(core);
-        core.order.usage().set_index_bytes_max(self.own.space.index_bytes_max.min(others_bytes));
-        if !core.is_leading() {
-            return self.own.report(core, fx);
+        self.own.space.stored_bytes_max = policy.memory.stored_bytes_max;
+        if policy.memory.is_short || policy.awaits_checkpoint() {
+            self.own.troubled_since_ms.get_or_insert(core.now_ms());
+        } else {
+            self.own.troubled_since_ms = None;
         }
-        self.leading.spaces.reported.insert(core.members.id, (self.own.space, core.now_ms()));
-        self.update_alarms(core);
-        self.leave_full_disk(core);
+    }
+
+    /// Tells the cores which members get no entries, and the smallest budget of the voters that do. A
+    /// silent voter counts, because it will apply the same records when it returns. A follower has no
+    /// reports.
+    fn update_recipients(&mut self, core: &Core, fx: &mut Effects) {
+        let spaces = &self.leading.spaces;
+        let left_behind = spaces.left_behind(core);
+        let voters = core.members.voters.voters.iter().filter(|it| !left_behind.contains(it));
+        let budgets = voters.map(|voter| spaces.stored_bytes_max(*voter));
+        let memory = &core.order.usage().memory;
+        memory.set_smallest_bytes_max(budgets.fold(self.own.space.stored_bytes_max, u64::min));
+        let before = memory.leave_behind(left_behind.clone());
+        for member in left_behind.difference(&before) {
+            fx.log_events.push(LogEvent::LeftBehind { member: core.named(*member) });
+        }
+        let is_too_large = core.members.others().any(|member| spaces.is_too_small(member));
+        self.checkpoint.set_too_large_elsewhere(is_too_large);
     }
 
     fn update_alarms(&mut self, core: &mut Core) {
         let Leadership { spaces, proposed, records, .. } = &mut self.leading;
         let now_ms = core.now_ms();
-        for member in spaces.reported.keys() {
-            if spaces.memory(*member, now_ms) == Space::Full {
-                proposed.raise(core, records, *member, FULL_MEMBER);
-            }
-        }
-
+        let space = |voter: u64| spaces.space(voter, now_ms, SILENT_MS);
         let voters = core.members.voters.voters.clone();
-        let count =
-            |wanted| voters.iter().filter(|voter| spaces.disk(**voter, now_ms) == wanted).count();
+        let count = |wanted| voters.iter().filter(|voter| space(**voter) == wanted).count();
         let free = count(Space::Free);
         let quorum = core.members.quorum();
         if free >= quorum {
-            // A quorum has disk space, so the alarms for full disks can be cleared. Full memory
-            // raises the same alarm, which therefore stays while the member's memory is `Full` or
-            // `Unknown`.
-            let is_over =
-                |member| matches!(spaces.memory(member, now_ms), Space::Free | Space::Silent);
-            proposed.clear(core, records, FULL_MEMBER, is_over);
+            proposed.clear(core, records, FULL_MEMBER);
         } else if free + count(Space::Unknown) < quorum {
-            // No quorum has disk space, even counting the voters that have not reported yet.
+            // No quorum has room, even counting the voters that have not reported yet.
             for &voter in &voters {
-                if spaces.disk(voter, now_ms) == Space::Full {
+                if space(voter) == Space::Full {
                     proposed.raise(core, records, voter, FULL_MEMBER);
                 }
             }
         }
     }
 
-    /// Transfers the leadership if this member's disk is full, and another voter can take over.
-    fn leave_full_disk(&mut self, core: &mut Core) {
+    /// Transfers the leadership if this member is unfit, and another voter can take over.
+    fn transfer_if_unfit(&mut self, core: &mut Core) {
         let now_ms = core.now_ms();
-        if !self.own.space.is_disk_full || now_ms < self.own.transfer_at_ms {
+        if !self.own.is_unfit(now_ms) || now_ms < self.own.transfer_at_ms {
             return;
         }
         let can_lead = |member: &u64| {
-            self.leading.spaces.disk(*member, now_ms) == Space::Free && core.has_caught_up(*member)
+            *member != core.members.id
+                && self.leading.spaces.space(*member, now_ms, SILENT_MS) == Space::Free
+                && core.has_caught_up(*member)
         };
         if core.members.voters.voters.iter().any(can_lead) {
             self.own.transfer_at_ms = now_ms + TRANSFER_RETRY_MS;

@@ -443,7 +443,7 @@ impl Coordinator {
         self.moves.tick(core, fx);
         // A member that would be a poor leader campaigns late, so that another one wins.
         let lags = self.follower.is_lagging(core);
-        let is_unfit = self.own.space.is_disk_full || self.corruption.is_corrupt;
+        let is_unfit = self.own.is_unfit(core.now_ms()) || self.corruption.is_corrupt;
         let should_follow = lags || is_unfit || self.stall_detector.has_stalled_core();
         core.lanes[0].group.set_campaigns_late(should_follow);
         self.priorities.tick(core, fx);

@@ -112,9 +112,6 @@ pub(super) struct Core {
     pub(super) replies: Replies,
     pub(super) waiting: WaitQueue,
     pub(super) value_reads: ValueReads,
-    /// How many latched range deletions this core may run at a time. At 0, all range deletions and
-    /// lease revocations wait until a checkpoint has freed memory.
-    pub(super) deletions_max: usize,
     next_operation: u64,
 
     // The current turn.
@@ -158,7 +155,6 @@ impl Core {
             replies: Replies::new(),
             waiting: WaitQueue::default(),
             value_reads: ValueReads::default(),
-            deletions_max: usize::MAX,
             next_operation: 1,
             turn: TurnState::new(&settings.limits),
             mailbox: Mailbox::default(),

@@ -74,7 +74,7 @@ impl Engine {
         }
         if let Some(coordinator) = &mut self.coordinator {
             let Leadership { transfer, spaces, .. } = &mut coordinator.leading;
-            if transfer.proceed(&mut self.core, &|member| spaces.is_disk_full(member), fx) {
+            if transfer.proceed(&mut self.core, &|member| spaces.is_full(member), fx) {
                 // A transfer has just started, perhaps to a leader that an operator has chosen. The
                 // priority report tells that member that it is chosen. Send the report now, because
                 // the operator may stop this member before its next tick.

@@ -296,8 +296,8 @@ fn on_checkpoint(
                 coordinator.checkpoint.frozen(core, layers, cuts, fx)
             });
         }
-        Message::Swap { checkpoint, cuts, is_early } => {
-            steps::swap(core, from, &checkpoint, cuts, is_early, engine.copied_bytes_max, fx);
+        Message::Swap { checkpoint, cuts } => {
+            steps::swap(core, from, &checkpoint, cuts, engine.copied_bytes_max, fx);
             engine.queries.checkpoint_changed();
         }
         Message::Swapped { dropped } => {
@@ -305,15 +305,9 @@ fn on_checkpoint(
                 .coordinate(|coordinator, core| coordinator.checkpoint.swapped(core, dropped, fx));
         }
         Message::Grown { growth, last } => {
-            engine.coordinate(|coordinator, core| {
-                coordinator.checkpoint.grown(core, growth, last, fx)
-            });
+            engine.coordinate(|coordinator, core| coordinator.grown(core, growth, last, fx));
         }
         Message::Backpressure(bytes_per_s) => engine.backpressure.limit(core, bytes_per_s),
-        Message::Deletions(deletions_max) => {
-            core.deletions_max = deletions_max;
-            core.want_turn();
-        }
         Message::NeedsCheckpoint(behind) => fx.start(BackgroundWork::CatchUp(behind)),
     }
 }

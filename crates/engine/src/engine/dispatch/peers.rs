@@ -55,7 +55,8 @@ impl Engine {
             PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
             PeerMessage::Members(theirs) => members::receive_members(core, &theirs, fx),
             PeerMessage::Space { is_disk_full, is_memory_full, index_bytes_max } => {
-                let report = SpaceReport { is_disk_full, is_memory_full, index_bytes_max };
+                let stored_bytes_max = index_bytes_max;
+                let report = SpaceReport { is_disk_full, is_memory_full, stored_bytes_max };
                 self.coordinate(|coordinator, core| {
                     coordinator.on_space_report(core, from, report, fx)
                 });

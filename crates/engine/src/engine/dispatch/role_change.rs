@@ -156,7 +156,7 @@ impl Engine {
         core.cursor.skip_unapplied();
         self.watches.drop_above(at);
         self.reads.drop_above(at);
-        self.transactions.leave();
+        self.transactions.leave(core);
         self.log.leave();
         self.backpressure.leave();
         for state in &mut core.lanes {

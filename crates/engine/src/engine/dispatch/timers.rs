@@ -14,11 +14,6 @@ const IDLE_TICK_MS: u64 = 1000;
 /// heartbeat lets a follower notice that it has lost entries.
 const QUIET_TICKS: u64 = 9;
 
-/// While memory is short, the limit on the entries kept for unresponsive members (`kept_bytes_max`)
-/// is divided by this. The limit does not drop to 0, because even a short pause would then make a
-/// member copy a checkpoint.
-const SHORT_OF_MEMORY_DIVISOR: u64 = 4;
-
 #[derive(Default)]
 pub struct Timers {
     raft_tick_ms: u64,
@@ -50,6 +45,7 @@ impl Engine {
             && self.forwarding.is_idle()
             && self.log.is_quiet()
             && self.backpressure.is_empty()
+            && self.transactions.is_empty()
             && !self.reports.is_busy(core)
             && self.watches.hub.next_due_ms() > core.now_ms() + IDLE_TICK_MS;
         if is_idle { IDLE_TICK_MS } else { TICK_MS }
@@ -99,8 +95,6 @@ impl Engine {
         }
         let entry_bytes_max = if core.order.checkpoints().is_copied(now_ms) {
             self.copied_bytes_max
-        } else if core.order.usage().is_short_of_memory() {
-            self.kept_bytes_max / SHORT_OF_MEMORY_DIVISOR
         } else {
             self.kept_bytes_max
         };

@@ -507,7 +507,7 @@ impl Forwarding {
             }
         };
         self.last_number += 1;
-        let is_short = core.order.usage().is_short_of_memory();
+        let is_short = core.order.usage().memory.is_short();
         let accepted = if accepts {
             core.replies.expect_forwarded(from, requester, self.last_number, request, is_short)
         } else {

@@ -22,8 +22,6 @@ pub enum Message {
         checkpoint: Arc<Checkpoint>,
         /// For each lane, the latest entry that the logs no longer need.
         cuts: Arc<[Cut]>,
-        /// Whether the checkpoint was created before any limit required it; see `Reason::is_early`.
-        is_early: bool,
     },
     /// The reply to [`Message::Swap`], with the replaced layers, which are freed in the background.
     Swapped { dropped: Vec<ReplacedLayers> },
@@ -35,8 +33,6 @@ pub enum Message {
     },
     /// Limits the receiver's client writes to this many bytes per second. `None` removes the limit.
     Backpressure(Option<u64>),
-    /// How many latched range deletions the receiver may run at a time (`Core::deletions_max`).
-    Deletions(usize),
     /// To the coordinator: this member is missing entries that another member has only in its
     /// checkpoint (R16).
     NeedsCheckpoint(NeedsCheckpoint),

@@ -3,15 +3,15 @@
 //! transaction reads there (`txn::reads`). This core then evaluates the transaction and logs it
 //! (`claims`).
 //!
-//! A range deletion is a small request that can take much memory: for its list of keys, its log
-//! entries, and its tombstones until the next checkpoint. The spare memory therefore limits how
-//! many deletions run at a time, and a large deletion that does not fit in it is rejected.
+//! A range deletion is a write whose size is known only once its keys are listed. It reserves memory
+//! as it lists them. It is rejected if it could never fit. If other deletions or the new versions use
+//! the memory, it releases its latches and waits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cored_store::probe::probe;
-use cored_store::txn::reads::{self, TxnReads};
+use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, Footprint, TxnError};
 use cored_store::types::LaneId;
 use cored_store::work::Meter;
@@ -26,7 +26,7 @@ use crate::shard::{WRITE_KEYS, has_range_delete};
 
 /// The transactions that this core runs, because one of its lanes will log them.
 ///
-/// Invariant: every ID in `paused`, `logged` and `deleting` is in `running`.
+/// Invariant: every ID in `paused` and `logged` is in `running`.
 #[derive(Default)]
 pub struct CrossShardTransactions {
     running: BTreeMap<ClaimId, CrossShardTransaction>,
@@ -34,11 +34,7 @@ pub struct CrossShardTransactions {
     paused: VecDeque<ClaimId>,
     /// Transactions whose records are logged but not yet applied.
     logged: BTreeSet<ClaimId>,
-    /// The running transactions that delete a range, each with the total size of the keys that it
-    /// has listed for deletion so far.
-    deleting: BTreeMap<ClaimId, usize>,
-    /// The range deletions that wait to begin, because the limit `Core::deletions_max` is reached.
-    /// The limit on the requests in flight bounds this queue.
+    /// The range deletions that wait for memory. The limit on the requests in flight bounds this queue.
     waiting_deletions: VecDeque<(Origin, Request)>,
 }
 
@@ -56,6 +52,8 @@ struct CrossShardTransaction {
     /// What the shards have read so far. It is moved into each claim, and comes back with the
     /// shard's reply.
     reads: Arc<TxnReads>,
+    /// The memory that it has reserved for the keys that it deletes.
+    deletion_bytes: u64,
 }
 
 impl CrossShardTransaction {
@@ -73,12 +71,14 @@ impl CrossShardTransactions {
     }
 
     /// Called when this member steps down as leader. Drops all transactions.
-    pub fn leave(&mut self) {
+    pub fn leave(&mut self, core: &Core) {
+        let reserved_bytes = self.running.values().map(|running| running.deletion_bytes).sum();
+        core.order.usage().memory.change_deleting_bytes(reserved_bytes, 0);
         *self = CrossShardTransactions::default();
     }
 
     pub fn begin(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
-        let can_delete = self.waiting_deletions.is_empty() && self.can_delete(core);
+        let can_delete = self.waiting_deletions.is_empty() && can_delete(core);
         if !can_delete && has_range_delete(&request) {
             probe("a deletion waits for memory");
             return self.waiting_deletions.push_back((origin, request));
@@ -86,26 +86,24 @@ impl CrossShardTransactions {
         self.start(core, origin, request, fx);
     }
 
-    /// Whether another range deletion may start. At shutdown, one at a time may run even if the
-    /// limit is 0, so that the waiting deletions finish.
-    fn can_delete(&self, core: &Core) -> bool {
-        self.deleting.len() < core.deletions_max || (core.is_stopping() && self.deleting.is_empty())
-    }
-
-    /// Records the bytes of the keys that `op` has listed for deletion, and returns whether there
-    /// is enough memory for it to continue.
-    fn has_memory_for(&mut self, core: &Core, op: ClaimId, listed_bytes: usize) -> bool {
-        let Some(own_bytes) = self.deleting.get_mut(&op) else { return true };
-        *own_bytes = listed_bytes;
-        let usage = core.order.usage();
-        if listed_bytes <= reads::guaranteed_deletion_bytes(usage.deleted_key_bytes()) {
+    /// Raises the reservation of `op` to `bytes`. Returns false if the transaction has ended instead,
+    /// because it is rejected or must wait.
+    fn reserve(&mut self, core: &mut Core, op: ClaimId, bytes: u64, fx: &mut Effects) -> bool {
+        let running = self.running.get_mut(&op).expect("a running operation");
+        let before_bytes = std::mem::replace(&mut running.deletion_bytes, bytes);
+        let memory = &core.order.usage().memory;
+        memory.change_deleting_bytes(before_bytes, bytes);
+        let bytes_max = memory.deletion_bytes_max();
+        if bytes == before_bytes || memory.deleting_bytes() <= bytes_max {
             return true;
         }
-        // The spare memory must hold the listed keys of all running deletions three times: in the
-        // lists themselves, which the last memory measurement may not include, in the log entries
-        // kept for a lagging member, and in the tombstones.
-        let needed_bytes = 3 * self.deleting.values().sum::<usize>();
-        needed_bytes as u64 <= usage.spare_memory_bytes()
+        if bytes > bytes_max {
+            self.reject(core, op, TxnError::RecordTooLarge.into(), fx);
+        } else {
+            let deletion = self.end(core, op, fx);
+            self.waiting_deletions.push_back(deletion);
+        }
+        false
     }
 
     /// Starts a transaction, or sends it to another core if that core's lane must log it.
@@ -135,12 +133,8 @@ impl CrossShardTransactions {
         }
         let claims = Claims::new(core, Vec::new());
         let op = claims.op;
-        if has_range_delete(&request) {
-            self.deleting.insert(op, 0);
-        }
         let left = shard_claims.clone().into_iter();
-        let mut limits = origin.id.allowance.restrict(&txn, core.limits);
-        limits.deleted_key_bytes = core.order.usage().deleted_key_bytes();
+        let limits = origin.id.allowance.restrict(&txn, core.limits);
         let reads = Arc::new(TxnReads::new(txn, footprint, limits));
         let running = CrossShardTransaction {
             claims,
@@ -150,6 +144,7 @@ impl CrossShardTransactions {
             origin,
             request,
             reads,
+            deletion_bytes: 0,
         };
         self.running.insert(op, running);
         self.query_next(core, op, fx);
@@ -161,8 +156,8 @@ impl CrossShardTransactions {
                 if let Some(rejection) = reads.rejection() {
                     return self.reject(core, op, rejection.into(), fx);
                 }
-                if !self.has_memory_for(core, op, reads.listed_bytes()) {
-                    return self.reject(core, op, TxnError::RecordTooLarge.into(), fx);
+                if !self.reserve(core, op, reads.deletion_bytes() as u64, fx) {
+                    return;
                 }
                 let running = self.running.get_mut(&op).expect("a running operation");
                 running.reads = reads;
@@ -184,8 +179,8 @@ impl CrossShardTransactions {
         self.query_next(core, op, fx);
     }
 
-    /// Advances large reads and deletions by one step, and starts a waiting deletion if the limit
-    /// allows it.
+    /// Advances large reads and deletions by one step, and starts a waiting deletion if there is
+    /// memory for it.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         if let Some(op) = self.paused.pop_front() {
             let running = self.running.get_mut(&op).expect("a running operation");
@@ -204,7 +199,8 @@ impl CrossShardTransactions {
         for op in applied {
             self.end(core, op, fx);
         }
-        if self.can_delete(core)
+        if !self.waiting_deletions.is_empty()
+            && can_delete(core)
             && let Some((origin, request)) = self.waiting_deletions.pop_front()
         {
             // The deletion has already passed through the work queue, so start it without charging
@@ -246,7 +242,7 @@ impl CrossShardTransactions {
         let ended = self.running.remove(&op).expect("a running operation");
         debug_assert!(!self.paused.contains(&op), "a paused transaction has finished");
         self.logged.remove(&op);
-        self.deleting.remove(&op);
+        core.order.usage().memory.change_deleting_bytes(ended.deletion_bytes, 0);
         core.want_turn_if(!self.waiting_deletions.is_empty());
         ended.claims.release(core, fx);
         (ended.origin, ended.request)
@@ -311,6 +307,14 @@ impl CrossShardTransactions {
         claims.log(core, lane, vec![(at, state.writes)], fx);
         self.logged.insert(op);
     }
+}
+
+/// Whether a range deletion may begin: the running ones leave half of the memory, and the new versions
+/// are within theirs. At shutdown, no further checkpoint may come.
+fn can_delete(core: &Core) -> bool {
+    let memory = &core.order.usage().memory;
+    let has_room = memory.deleting_bytes() <= memory.deletion_bytes_max() / 2;
+    has_room && (!memory.awaits_checkpoint() || core.is_stopping())
 }
 
 /// Splits a footprint (the key ranges and leases that a transaction may touch) into non-overlapping

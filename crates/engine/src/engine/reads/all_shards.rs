@@ -23,10 +23,6 @@ use crate::request::{Error, HashReply, Import, Reply, ReplyBody, TimeToLiveReply
 /// How many digests run at a time. Each holds a batch of values on every core.
 const DIGESTS_MAX: usize = 2;
 
-/// A list of a lease's keys may take this much memory, or a quarter of the spare memory if that is
-/// more.
-const GUARANTEED_LIST_BYTES: u64 = 2 << 20;
-
 /// An operation over all shards. It may have to wait for a move to finish.
 #[derive(Debug)]
 pub enum ShardsOperation {
@@ -99,7 +95,8 @@ struct ShardsRead {
 pub fn can_list<'a>(core: &Core, keys: impl Iterator<Item = &'a [u8]>) -> bool {
     // Estimate the memory of each key as its length plus the overhead of two `Bytes` handles.
     let bytes: usize = keys.map(|key| key.len() + 2 * size_of::<Bytes>()).sum();
-    bytes as u64 <= GUARANTEED_LIST_BYTES.max(core.order.usage().spare_memory_bytes() / 4)
+    // The response is a second copy, and its JSON a third.
+    3 * bytes as u64 <= core.order.usage().memory.spare_bytes()
 }
 
 /// This core's compaction revision and range map version. A digest restarts if either changes.

@@ -1,21 +1,14 @@
 //! Write backpressure. During a checkpoint build, memory use and the log keep growing. The closer
-//! either gets to its limit, the more writes are throttled, but they are never stopped. While
-//! memory is short, writes are throttled even without a build. The coordinator sets the *write
-//! limit*, a per-core rate in bytes per second, and each core delays the writes that exceed it.
-//! Reads and deletions are not counted.
+//! either gets to its limit, the more writes are throttled. They stop only if the new versions
+//! overflow their budget. The coordinator sets the *write limit*, a per-core rate in bytes per second,
+//! and each core delays the writes that exceed it. Reads and deletions are not counted.
 //!
-//! A follower cannot throttle clients, so it drops the Raft entries that exceed a limit. The leader
-//! resends them, and meanwhile a quorum of the other members proceeds without this follower. A
-//! follower has two limits:
-//!
-//! - The *entry limit* applies at all times. After lagging, the follower could otherwise receive
-//!   several checkpoints' worth within milliseconds, before its memory use is measured again.
-//! - The write limit applies only at its minimum, when memory or log space has run out. The
-//!   follower then drops most entries until its checkpoint is done.
+//! A follower cannot throttle clients, so it drops Raft entries once the write limit has fallen to
+//! its minimum. The leader resends them, and meanwhile a quorum of the other members proceeds without
+//! this follower.
 
 use std::collections::VecDeque;
 
-use cored_proto::etcdserverpb::AlarmType;
 use cored_store::probe::probe;
 
 use crate::engine::core::replies::size_class;
@@ -33,22 +26,9 @@ pub const STARTED_MAX: usize = 64;
 /// an otherwise idle core starts throttled writes only on a tick, and would lose credit in between.
 const BURST_MS: u64 = 200;
 
-/// A follower always accepts a message with at most this many bytes of entries, because a new
+/// The write limit does not apply to a message with at most this many bytes of entries, because a new
 /// leader must commit a few small entries to start its epoch.
 const ALWAYS_ACCEPTED_BYTES: usize = 1024;
-
-/// A follower accepts entries at the rate that would use up its spare memory in this time.
-const ENTRIES_HEADROOM_S: u64 = 2;
-
-/// A follower's unused credit for entries accumulates for at most this long. This is a quarter of
-/// `ENTRIES_HEADROOM_S`, so one burst can take a quarter of the spare memory. The burst is that
-/// large because drops are costly: a dropped entry may not be resent until the next Raft tick.
-const ENTRIES_BURST_MS: u64 = 500;
-
-/// A follower accepts at least `index_bytes_max / ENTRIES_MIN_SHARE` bytes of entries per second,
-/// even without spare memory, because the entries may be deletions that free memory.
-/// `index_bytes_max` is the limit on the size of a checkpoint's index.
-const ENTRIES_MIN_SHARE: u64 = 16;
 
 /// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight
 /// client requests.
@@ -59,8 +39,6 @@ pub struct Backpressure {
     /// One bucket for small writes (index 0) and one for large writes (index 1). If both have
     /// requests waiting, each gets half the rate.
     shares: [TokenBucket; 2],
-    /// The bucket for a follower's entry limit. Nothing waits in it.
-    entries: TokenBucket,
 }
 
 #[derive(Default)]
@@ -95,11 +73,11 @@ impl Backpressure {
         }
     }
 
-    /// Whether this member must drop the entries in `message`, because it is a follower and they
-    /// exceed a rate limit. Entries that fit a limit are charged to it.
+    /// Whether this member must drop the entries in `message`, because it is a follower and has no
+    /// memory for them. Entries that fit the write limit are charged to it.
     pub fn rejects(&mut self, core: &Core, message: &PeerMessage) -> bool {
         let entry_bytes = message.entry_bytes();
-        if core.is_leading() || entry_bytes <= ALWAYS_ACCEPTED_BYTES {
+        if core.is_leading() || entry_bytes == 0 {
             return false;
         }
         // If earlier entries are missing from this member's log, pass these on uncharged. Raft will
@@ -109,35 +87,17 @@ impl Backpressure {
         {
             return false;
         }
-        let bytes_per_s = self.entry_bytes_per_s(core);
-        if !self.entries.take(entry_bytes, bytes_per_s, ENTRIES_BURST_MS, core.now_ms()) {
-            return true;
+        // It must be able to start with whatever it has accepted.
+        if core.order.usage().memory.is_exhausted() {
+            let has_versions = message.version_bytes() > entry_bytes;
+            return has_versions || entry_bytes > ALWAYS_ACCEPTED_BYTES;
         }
-        // A follower ignores the write limit until that has fallen to its minimum, which means that
-        // memory or log space has run out.
-        if self.bytes_per_s.is_none_or(|limit| limit > WRITE_BYTES_MIN) {
-            return false;
-        }
-        // Under a NOSPACE alarm, the leader logs nothing that needs space, and its deletions free
-        // some, so accept the entries. The exception is `deletions_max == 0`: this member then has
-        // no memory for more tombstones until its checkpoint is done.
-        if core.control.alarms.is_raised(AlarmType::Nospace) && core.deletions_max > 0 {
+        let is_at_minimum = self.bytes_per_s.is_some_and(|limit| limit <= WRITE_BYTES_MIN);
+        if !is_at_minimum || entry_bytes <= ALWAYS_ACCEPTED_BYTES {
             return false;
         }
         probe("a follower throttles entries");
         !self.take(message.version_bytes(), core.now_ms())
-    }
-
-    /// A follower's entry limit, low enough that its spare memory lasts until the next measurement.
-    /// Without spare memory, the write limit takes its place, if there is one. The rate is not
-    /// divided between the cores, because one core often has all keys.
-    fn entry_bytes_per_s(&self, core: &Core) -> u64 {
-        let usage = core.order.usage();
-        let for_room = match self.bytes_per_s {
-            Some(limit) if usage.is_short_of_memory() => limit,
-            _ => usage.spare_memory_bytes() / ENTRIES_HEADROOM_S,
-        };
-        for_room.max(usage.index_bytes_max() / ENTRIES_MIN_SHARE)
     }
 
     /// Whether a request must wait. If not, its bytes are charged.
@@ -182,20 +142,20 @@ impl Backpressure {
         let Some(bytes_per_s) = self.bytes_per_s else { return true };
         let in_use = self.shares.iter().filter(|share| !share.waiting.is_empty()).count();
         let bytes_per_s = bytes_per_s / in_use.max(1) as u64;
-        self.share(bytes).take(bytes, bytes_per_s, BURST_MS, now_ms)
+        self.share(bytes).take(bytes, bytes_per_s, now_ms)
     }
 }
 
 impl TokenBucket {
     /// Adds the credit earned since the last refill. If the credit is then positive, charges
     /// `bytes` and returns true, even if the credit becomes negative.
-    fn take(&mut self, bytes: usize, bytes_per_s: u64, burst_ms: u64, now_ms: u64) -> bool {
+    fn take(&mut self, bytes: usize, bytes_per_s: u64, now_ms: u64) -> bool {
         let earned =
             |ms: u64| i64::try_from(bytes_per_s.saturating_mul(ms) / 1000).unwrap_or(i64::MAX);
         let passed_ms = now_ms - self.credited_ms;
         if earned(passed_ms) > 0 {
             self.credited_ms = now_ms;
-            let credit_max = earned(burst_ms).max(1);
+            let credit_max = earned(BURST_MS).max(1);
             self.credit = self.credit.saturating_add(earned(passed_ms)).min(credit_max);
         }
         let may_write = self.credit > 0;

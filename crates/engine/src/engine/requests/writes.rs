@@ -79,8 +79,7 @@ impl Core {
     /// operation also works within one shard, and it can keep its keys latched for many turns:
     ///
     /// - A deletion of too many keys for one turn (R12).
-    /// - Any range deletion while `deletions_max` is 0. The deletion must then wait until a
-    ///   checkpoint has freed memory.
+    /// - Any range deletion that must wait until a checkpoint has freed memory.
     /// - A transaction with too much work for one turn. If its `Allowance` (the limits for this
     ///   attempt) permits only small scans, it fails instead, and the client's member retries it
     ///   with a larger allowance.
@@ -88,7 +87,8 @@ impl Core {
         if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
         }
-        let awaits_memory = self.deletions_max == 0 && has_range_delete(&request);
+        let awaits_memory =
+            self.order.usage().memory.awaits_checkpoint() && has_range_delete(&request);
         if awaits_memory || self.lanes[index].shard.has_large_delete(&request) {
             self.turn.meter.spend(self.lanes[index].shard.take_work_keys(), 0);
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);

@@ -59,7 +59,7 @@ fn put(key: &str) -> Request {
 #[test]
 fn users_and_roles_cannot_outgrow_the_memory() {
     let mut node = node_with_auth();
-    let memory = Memory { index_bytes_max: 80_000, ..Memory::ample(u64::MAX) };
+    let memory = Memory { stored_bytes_max: 80_000, ..Memory::ample(u64::MAX) };
     node.turn(0, vec![Input::Memory(memory)]);
     let name = |n: usize| format!("{n:01000}");
     let add = |node: &mut Node, n| node.change_users(1, ROOT, Command::RoleAdd { name: name(n) });
@@ -68,7 +68,7 @@ fn users_and_roles_cannot_outgrow_the_memory() {
     node.change_users(1, ROOT, Command::RoleDelete { name: name(0) }).expect("it shrinks");
     assert_eq!(add(&mut node, 3), Ok(()));
 
-    node.turn(0, vec![Input::Memory(Memory { index_bytes_max: 8000, ..memory })]);
+    node.turn(0, vec![Input::Memory(Memory { stored_bytes_max: 8000, ..memory })]);
     let change =
         Command::UserChangePassword { name: "ann".into(), password: Some(Hash::default()) };
     node.change_users(1, ROOT, change).expect("it does not grow");

@@ -51,50 +51,21 @@ fn small_values_are_charged_by_the_memory_of_their_versions() {
 }
 
 #[test]
-fn checkpoints_come_earlier_when_there_is_little_room() {
+fn checkpoints_come_earlier_when_memory_is_short() {
     let mut node = two();
     measure(&mut node, Memory::ample(8000));
     fill(&mut node, 10);
     assert!(node.build.is_none());
-    measure(&mut node, Memory { room_bytes: 6000, ..Memory::ample(8000) });
+    measure(&mut node, Memory { is_short: true, ..Memory::ample(8000) });
     node.tick(100);
     assert!(node.build.is_some());
 }
 
 #[test]
-fn a_cheap_checkpoint_does_not_wait_for_a_limit() {
-    let mut node = two();
-    measure(&mut node, Memory::ample(u64::MAX));
-    let value = "v".repeat(1 << 20);
-    for (puts, is_due) in [(30, false), (3, true)] {
-        for n in 0..puts {
-            node.put(0, &format!("{puts}/{n}"), &value);
-        }
-        fill(&mut node, 0);
-        assert_eq!(node.build.is_some(), is_due);
-    }
-}
-
-#[test]
-fn an_early_build_speeds_up_before_the_next_is_due() {
-    let mut node = two();
-    measure(&mut node, Memory::ample(u64::MAX));
-    let value = "v".repeat(1 << 20);
-    for (puts, speeds_up) in [(33, false), (4, false), (12, true)] {
-        for n in 0..puts {
-            node.put(0, &format!("{puts}/{n}"), &value);
-        }
-        fill(&mut node, 0);
-        assert!(node.build.is_some());
-        assert_eq!(node.speedups > 0, speeds_up);
-    }
-}
-
-#[test]
-fn writes_are_throttled_under_pressure_even_without_a_build() {
+fn writes_are_throttled_while_memory_is_short_even_without_a_build() {
     let mut node = two();
     let ample = Memory::ample(u64::MAX);
-    measure(&mut node, Memory { pressure: Pressure::Moderate, room_bytes: 0, ..ample });
+    measure(&mut node, Memory { is_short: true, ..ample });
     measure(&mut node, ample);
     let changes = node.log_events.iter().filter_map(|event| match event {
         LogEvent::Decision(Decision::Backpressure { on }) => Some(*on),
@@ -104,23 +75,72 @@ fn writes_are_throttled_under_pressure_even_without_a_build() {
 }
 
 #[test]
-fn a_full_memory_raises_the_alarm_until_there_is_room_again() {
+fn a_shortage_of_memory_raises_no_alarm() {
     let mut node = two();
-    let ample = Memory::ample(u64::MAX);
-    measure(&mut node, Memory { pressure: Pressure::Full, room_bytes: 0, ..ample });
+    measure(&mut node, Memory { is_short: true, ..Memory::ample(u64::MAX) });
+    (0..50).for_each(|_| node.tick(100));
+    assert_eq!(put(&mut node), Ok(()));
+}
+
+#[test]
+fn leases_and_their_keys_are_stored_data() {
+    let mut node = two();
+    measure(&mut node, Memory { stored_bytes_max: 1000, ..Memory::ample(u64::MAX) });
+    let lease = 7;
+    node.call(0, Request::LeaseGrant { id: LeaseId(lease), ttl_s: 100, user: None })
+        .expect("a lease");
+    for n in 0..8 {
+        let put = pb::PutRequest { key: format!("key{n}").into(), lease, ..Default::default() };
+        node.call(0, Request::Put(put)).expect("there is room");
+    }
+    fill(&mut node, 0);
     assert_eq!(put(&mut node), Err(Error::NoSpace));
-    let delete = pb::DeleteRangeRequest { key: "key".into(), ..Default::default() };
-    node.call(0, Request::DeleteRange(delete)).expect("deletes are allowed");
-    measure(&mut node, ample);
+    node.call(0, Request::LeaseRevoke { id: LeaseId(lease), forbidden: Arc::default() })
+        .expect("allowed");
+    fill(&mut node, 0);
+    assert_eq!(put(&mut node), Ok(()));
+}
+
+/// A node whose new versions have overflowed their budget during a build.
+fn overflowing() -> Node {
+    let mut node = two();
+    measure(&mut node, Memory { stored_bytes_max: 100_000, ..Memory::ample(2000) });
+    node.put(0, "large", &"v".repeat(70_000));
+    fill(&mut node, 0);
+    assert!(node.build.is_some());
+    node
+}
+
+#[test]
+fn writes_wait_while_the_new_versions_overflow() {
+    let mut node = overflowing();
+    let waits = node.send(0, large_put("a"));
+    (0..40).for_each(|_| node.tick(100));
+    assert!(!node.replies.contains_key(&waits));
+    node.finish_build();
+    assert!(node.replies.remove(&waits).expect("a reply").is_ok());
+}
+
+#[test]
+fn a_member_whose_checkpoints_fail_is_full_before_it_could_not_start() {
+    let mut node = overflowing();
+    let build = node.build.take().expect("a build");
+    node.turn(0, vec![Input::Built(None)]);
+    node.tick(100);
+    assert_eq!(put(&mut node), Err(Error::NoSpace));
+    node.call(0, delete_all()).expect("deletions are allowed");
+    node.turn(0, vec![Input::Built(Some(build_checkpoint(&build)))]);
+    node.settle();
+    node.tick(100);
     assert_eq!(put(&mut node), Ok(()));
 }
 
 #[test]
 fn the_index_is_full_until_a_compaction_has_made_room() {
     let mut node = two();
-    let index_of = |index_bytes_max| Memory { index_bytes_max, ..Memory::ample(2000) };
+    let index_of = |stored_bytes_max| Memory { stored_bytes_max, ..Memory::ample(2000) };
     measure(&mut node, index_of(2000));
-    let is_full = |node: &Node| node.order.usage().is_memory_full();
+    let is_full = |node: &Node| node.order.usage().memory.is_full();
     fill(&mut node, 5);
     assert!(!is_full(&node) && node.build.is_none());
     fill(&mut node, 30);
@@ -154,11 +174,8 @@ fn delete_all() -> Request {
 }
 
 #[test]
-fn under_pressure_a_range_deletion_waits_for_the_checkpoint_that_frees_memory() {
-    let mut node = small();
-    fill(&mut node, 15);
-    let pressure = Pressure::Moderate;
-    measure(&mut node, Memory { pressure, room_bytes: 1000, ..Memory::ample(2000) });
+fn a_range_deletion_waits_for_the_checkpoint_that_frees_memory() {
+    let mut node = overflowing();
     let before = node.order.watermark();
     node.send(0, delete_all());
     node.tick(1000);
@@ -167,20 +184,32 @@ fn under_pressure_a_range_deletion_waits_for_the_checkpoint_that_frees_memory() 
     let nothing = Request::DeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false });
     assert_eq!(node.call(0, nothing).map(|reply| reply.revision), Ok(before));
     node.finish_build();
-    node.settle();
+    node.tick(100);
     assert_eq!(node.all(0), "");
 }
 
 #[test]
-fn a_large_deletion_is_rejected_while_the_spare_memory_would_not_hold_it() {
+fn a_deletion_is_rejected_only_if_it_could_never_fit() {
     let mut node = two();
     fill(&mut node, 30);
-    let memory = Memory { index_bytes_max: 4000, ..Memory::ample(u64::MAX) };
-    measure(&mut node, Memory { room_bytes: 2000, ..memory });
+    let memory = |stored_bytes_max| Memory { stored_bytes_max, ..Memory::ample(u64::MAX) };
+    measure(&mut node, memory(2000));
     let too_large = cored_store::txn::TxnError::RecordTooLarge;
     assert_eq!(node.call(0, delete_all()).err(), Some(too_large.into()));
-    measure(&mut node, memory);
-    node.call(0, delete_all()).expect("there is room");
+    assert_eq!(node.order.usage().memory.deleting_bytes(), 0);
+
+    measure(&mut node, memory(4000));
+    // As if a deletion on another core had listed its keys.
+    node.order.usage().memory.change_deleting_bytes(0, 2300);
+    let waits = node.send(0, delete_all());
+    node.turn(0, Vec::new());
+    node.order.usage().memory.change_deleting_bytes(2300, 4000);
+    node.tick(100);
+    assert!(!node.replies.contains_key(&waits));
+    node.order.usage().memory.change_deleting_bytes(4000, 0);
+    node.tick(100);
+    assert!(node.replies.remove(&waits).expect("a reply").is_ok());
+    assert_eq!(node.order.usage().memory.deleting_bytes(), 0);
 }
 
 #[test]

@@ -287,18 +287,14 @@ fn append(node: &mut Node, limit: Option<u64>, index: u64, len: usize) -> u64 {
 }
 
 #[test]
-fn a_follower_accepts_a_backlog_only_as_fast_as_its_memory_allows() {
+fn a_follower_accepts_no_more_than_it_can_start_with() {
     let mut node = following(None);
-    let memory =
-        Memory { room_bytes: 10 << 20, index_bytes_max: 40 << 20, ..Memory::ample(8 << 20) };
-    node.turn(0, vec![Input::Memory(memory)]);
-    node.tick(500);
-    // Deletions are not exempt.
-    node.engines[0].core.control.alarms.set(redo::FULL_MEMBER, 1, true);
-    assert_eq!([1, 2, 3, 4].map(|index| append(&mut node, None, index, 1 << 20)), [1, 2, 3, 3]);
-    node.tick(200);
-    assert_eq!(append(&mut node, None, 5, 1 << 20), 3, "it follows a gap, and costs nothing");
-    assert_eq!(append(&mut node, None, 4, 1 << 20), 4);
+    node.turn(0, vec![Input::Memory(Memory { usable_bytes: 0, ..Memory::ample(8 << 20) })]);
+    node.tick(100);
+    assert_eq!(append(&mut node, None, 1, 10_000), 0);
+    assert_eq!(append(&mut node, None, 1, 100), 1, "it has no versions");
+    node.turn(0, vec![Input::Memory(Memory::ample(8 << 20))]);
+    assert_eq!(append(&mut node, None, 2, 10_000), 2);
 }
 
 /// Dropping entries is safe: the leader resends them, or this member copies a checkpoint.
@@ -310,8 +306,6 @@ fn a_follower_drops_entries_when_it_is_out_of_memory() {
     assert_eq!(append(&mut node, Some(0), 1, 100), 1, "a new leader needs small ones");
     assert_eq!(append(&mut node, Some(10 << 20), 2, 10_000), 2);
     assert_eq!(append(&mut node, None, 3, 10_000), 3);
-    node.engines[0].core.control.alarms.set(redo::FULL_MEMBER, 1, true);
-    assert_eq!(append(&mut node, Some(0), 4, 10_000), 4, "only deletions are logged now");
 }
 
 #[test]

@@ -97,7 +97,8 @@ fn a_checkpoint_that_has_kept_versions_for_a_read_is_replaced_after_it() {
     complete_build(&mut node);
     assert!(node.build.is_none());
     drop(pinned);
-    (0..3).for_each(|_| node.tick(100));
+    // Checkpoints that only free space are two seconds apart.
+    (0..20).for_each(|_| node.tick(100));
     complete_build(&mut node);
     assert!(node.order.usage().bytes_in_use() < 1000 && node.build.is_none());
 }

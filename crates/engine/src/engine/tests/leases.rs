@@ -122,9 +122,9 @@ fn a_lease_with_very_many_keys_is_revoked_in_several_steps() {
 
 #[test]
 fn a_member_with_little_memory_revokes_a_lease_in_smaller_steps() {
-    let last_revision = |index_bytes_max| {
+    let last_revision = |stored_bytes_max| {
         let mut node = two();
-        node.turn(0, vec![Input::Memory(Memory { index_bytes_max, ..Memory::ample(u64::MAX) })]);
+        node.turn(0, vec![Input::Memory(Memory { stored_bytes_max, ..Memory::ample(u64::MAX) })]);
         let grant = Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None };
         node.call(0, grant).expect("a grant");
         for key in ["a", "b", "x"] {

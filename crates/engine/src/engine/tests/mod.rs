@@ -39,6 +39,7 @@ use cored_store::types::{KeyRange, LeaseId};
 use cored_store::watch::{HubConfig, StreamError, StreamId, WatchInput};
 
 use super::*;
+use crate::memory::Memory;
 use crate::order::Order;
 use crate::replay::CheckpointState;
 use crate::replay::tests::recover;

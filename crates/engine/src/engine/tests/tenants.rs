@@ -61,7 +61,7 @@ fn a_full_prefix_rejects_only_writes_that_grow_it() {
 fn limits_cannot_outgrow_the_memory() {
     let mut node = two();
     set(&mut node, Kind::Keys, "a", 1);
-    node.turn(0, vec![Input::Memory(Memory { index_bytes_max: 8000, ..Memory::ample(u64::MAX) })]);
+    node.turn(0, vec![Input::Memory(Memory { stored_bytes_max: 8000, ..Memory::ample(u64::MAX) })]);
     let limit = Limit { kind: Kind::Keys.into(), subject: "b".into(), max: 1, ..Limit::default() };
     assert_eq!(node.call(1, Request::Limits(vec![limit])).err(), Some(Error::NoSpace));
     set(&mut node, Kind::Keys, "a", 2);
@@ -71,10 +71,11 @@ fn limits_cannot_outgrow_the_memory() {
 #[test]
 fn the_names_of_the_leases_owners_cannot_outgrow_the_memory() {
     let mut node = two();
-    set(&mut node, Kind::Leases, "a long name", 100);
-    node.turn(0, vec![Input::Memory(Memory { index_bytes_max: 160, ..Memory::ample(u64::MAX) })]);
+    let name = "n".repeat(300);
+    set(&mut node, Kind::Leases, &name, 100);
+    node.turn(0, vec![Input::Memory(Memory { stored_bytes_max: 4000, ..Memory::ample(u64::MAX) })]);
     let grant = |node: &mut Node, id| {
-        let user = Some("a long name".into());
+        let user = Some(name.as_str().into());
         node.call(1, Request::LeaseGrant { id: LeaseId(id), ttl_s: 60, user }).map(drop)
     };
     assert_eq!([1, 2, 3].map(|id| grant(&mut node, id)), [Ok(()), Ok(()), Err(Error::NoSpace)]);

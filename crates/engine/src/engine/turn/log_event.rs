@@ -24,6 +24,8 @@ pub enum LogEvent {
     OwnMemory { full: Option<&'static str> },
     /// Another member's memory is full, or has room again.
     Memory { member: MemberLabel, is_full: bool },
+    /// The stored data does not fit in another member's memory, so that member gets no entries.
+    LeftBehind { member: MemberLabel },
     /// This member is transferring leadership because its disk has stalled, or is much slower than
     /// its peers' disks.
     SlowDisk { to: MemberLabel, is_stalled: bool },

@@ -3,7 +3,6 @@
 
 mod build;
 mod log_event;
-mod memory;
 
 use std::sync::Arc;
 
@@ -22,13 +21,13 @@ use cored_store::watch::{
 use crate::engine::message::CoreMessage;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
 use crate::lane::{Contradiction, Cut, LogRecord, RecoveredLane};
+use crate::memory::Memory;
 use crate::order::Order;
 use crate::replay::InitialState;
 use crate::request::{Error, Reply, Request, RequestId};
 
 pub use build::CheckpointBuild;
 pub use log_event::{Decision, LogEvent, MembershipChange, Step};
-pub use memory::{Memory, Pressure};
 
 /// Everything needed to create one core's engine.
 #[derive(Debug)]
@@ -64,7 +63,7 @@ pub struct EngineSettings {
     pub checkpoint_bytes: u64,
     /// Whether the threshold `checkpoint_bytes` adapts to the size of the store. If so, it is
     /// raised to the size of the last checkpoint's blocks, so that a large index is not rewritten
-    /// for a small log. A small store may also checkpoint before the threshold, to save disk space.
+    /// for a small log.
     pub scales_wal_limit: bool,
     /// The memory at startup. [`Input::Memory`] updates it.
     pub memory: Memory,

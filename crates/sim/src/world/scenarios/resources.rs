@@ -1,11 +1,11 @@
 //! Scenarios in which disks are full, stalled or slow, or memory is full.
 
 use bytes::Bytes;
-use cored_engine::Pressure;
 use cored_engine::lane::Voters;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
 
+use crate::member::MemoryFault;
 use crate::trace::Actor;
 use crate::world::World;
 use crate::world::finish::EarlyStop;
@@ -73,18 +73,38 @@ impl World {
         self.write_until(true, &[])
     }
 
-    /// One member's memory is full. Writes are rejected whoever leads, until it has room again or
-    /// stops reporting.
+    /// One voter's memory is full or short: writes continue, under another leader. Then all voters are
+    /// full: writes are rejected until they have room again.
     pub(in crate::world) fn fill_memory(&mut self) -> Result<(), EarlyStop> {
-        let member = self.any_member();
-        let leader = self.leader().expect("there is a leader after all work");
-        if self.members[member].is_removed {
-            return Ok(());
+        let voters = Voters::from(&self.configuration).voters;
+        let voters: Vec<usize> = voters.iter().map(|voter| *voter as usize - 1).collect();
+        if voters.len() >= 3 {
+            // Let stale reports clear.
+            self.be_idle()?;
+            self.write_until(true, &[])?;
+            let member = voters[self.random.index(voters.len())];
+            let fault = if self.random.coin() { MemoryFault::Full } else { MemoryFault::Short };
+            self.set_memory_fault(member, Some(fault));
+            let is_led_by_other = |world: &World| {
+                // It may restart, after it has copied a checkpoint.
+                let has_room = world.members[member].memory_fault.is_none();
+                has_room || world.leader().is_some_and(|it| it != member)
+            };
+            self.work_until("a member that lacks memory leads", is_led_by_other)?;
+            let rejected = self.rejected;
+            for _ in 0..5 {
+                self.write_until(true, &[])?;
+                self.tick_all(200);
+            }
+            if self.rejected > rejected {
+                return Err(self.stuck("writes are rejected for one member's memory").into());
+            }
         }
         let rejected = self.rejected;
         for _ in 0..MEMORY_WRITES_MAX {
-            // It may restart, after it has copied a checkpoint.
-            self.set_pressure(member, Pressure::Full);
+            for member in &voters {
+                self.set_memory_fault(*member, Some(MemoryFault::Full));
+            }
             self.work_for(1000)?;
             let other = self.any_member();
             self.write_at(other)?;
@@ -93,16 +113,11 @@ impl World {
             }
         }
         if self.rejected == rejected {
-            return Err(self
-                .stuck("writes are accepted although a member's memory is full")
-                .into());
+            return Err(self.stuck("writes are accepted although all memory is full").into());
         }
-        if member != leader && self.has_quorum_without(&[member]) && self.random.coin() {
-            self.isolate(member);
-            self.write_until(true, &[])?;
-            self.network.repair();
+        for member in &voters {
+            self.set_memory_fault(*member, None);
         }
-        self.set_pressure(member, Pressure::Low);
         self.write_until(true, &[])
     }
 

@@ -96,7 +96,6 @@ pub struct Checkpoint {
     versions: u64,
     logical_bytes: u64,
     block_bytes: u64,
-    written_block_bytes: u64,
     index_bytes: u64,
     live_key_bytes: u64,
     last_deleted_bytes: u64,
@@ -197,14 +196,17 @@ impl Checkpoint {
         self.block_bytes
     }
 
-    /// The size of the blocks in the latest block file, as opposed to those reused from older ones.
-    pub fn written_block_bytes(&self) -> u64 {
-        self.written_block_bytes
-    }
-
     /// The size of all blocks in memory.
     pub fn index_bytes(&self) -> u64 {
         self.index_bytes
+    }
+
+    /// The memory of the blocks that `other` does not share. O(blocks).
+    pub fn index_bytes_not_in(&self, other: &Checkpoint) -> u64 {
+        let address = |block: &LoadedBlock| block.bytes().as_ptr();
+        let shared: std::collections::BTreeSet<_> = other.loaded.iter().map(address).collect();
+        let own = self.loaded.iter().filter(|block| !shared.contains(&address(block)));
+        own.map(LoadedBlock::memory_bytes).sum()
     }
 
     /// The estimated size, in the blocks, of the keys that were deleted at the checkpoint's own

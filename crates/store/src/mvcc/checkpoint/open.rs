@@ -253,8 +253,6 @@ impl<'a> CheckpointLoader<'a> {
         // The blocks from which a compaction at `at` would remove nothing. Such a compaction
         // removes all tombstones below `at`, so every tombstone in these blocks is at `at`.
         let compacted = rows.iter().filter(|row| row.garbage_from > at);
-        let latest_file = rows.iter().map(|row| row.file).max();
-        let written = rows.iter().filter(|row| Some(row.file) == latest_file);
         Checkpoint {
             at,
             latest: at,
@@ -265,7 +263,6 @@ impl<'a> CheckpointLoader<'a> {
             versions: sum(|row| row.versions.into()),
             logical_bytes: sum(|row| row.bytes),
             block_bytes: sum(|row| row.len.into()),
-            written_block_bytes: written.map(|row| u64::from(row.len)).sum(),
             index_bytes: loaded.iter().map(LoadedBlock::memory_bytes).sum(),
             live_key_bytes: loaded.iter().map(|block| block.live_key_bytes).sum(),
             last_deleted_bytes: compacted.map(BlockRef::deleted_bytes).sum(),

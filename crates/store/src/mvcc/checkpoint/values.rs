@@ -288,8 +288,12 @@ impl Checkpoint {
         row
     }
 
-    /// Reads a byte range of a file without verifying it. Performs blocking I/O.
-    pub fn read_file(&self, file: FileId, part: Range<u64>) -> Result<Bytes, ReadError> {
+    #[cfg(test)]
+    pub(in crate::mvcc) fn read_file(
+        &self,
+        file: FileId,
+        part: Range<u64>,
+    ) -> Result<Bytes, ReadError> {
         files::read(&*self.files[&file], file, part)
     }
 

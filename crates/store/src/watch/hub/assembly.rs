@@ -75,13 +75,13 @@ impl Hub {
         out.push(self.read_from(index, next_sub));
     }
 
-    /// Whether there is enough memory to continue with this response. The spare memory must exceed
-    /// 1.5 times the message being built, which leaves room for a copy in JSON (a third larger).
-    /// The response itself is not added, because the spare memory is measured and already reflects
-    /// it.
+    /// Whether there is enough memory to continue with this response. All responses may take their
+    /// budget and the spare memory, and must leave room for a copy of the message in JSON (a third
+    /// larger).
     fn has_memory_for(&self, response: &LargeResponse) -> bool {
-        let copy_bytes = response.message_bytes() as u64 / 2 * 3;
-        response.bytes <= GUARANTEED_BYTES || copy_bytes < self.spare_memory_bytes
+        let needed_bytes = self.memory.used() + response.message_bytes() / 3 * 4;
+        let borrowed_bytes = needed_bytes.saturating_sub(self.config.responses_bytes_max);
+        response.bytes <= GUARANTEED_BYTES || borrowed_bytes as u64 <= self.spare_memory_bytes
     }
 
     /// Completes and sends a large revision. `events` starts with the revision's remaining events;

@@ -30,7 +30,7 @@ use pb::watch_request::RequestUnion;
 
 use super::response::{EncodedHeader, ResponseMemory};
 use super::round_robin::RoundRobin;
-use super::shares::Shares;
+use super::shares::{Shares, WatchBudgets};
 use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
 use super::{MatchedEvent, MessageRun, StreamError, StreamId, WatchInput, WatcherId};
@@ -70,11 +70,11 @@ pub struct HubConfig {
     pub progress_notify_ms: u64,
     /// A stream's watchers stall when it has more unread bytes than this.
     pub waiting_bytes_max: usize,
-    /// This core's memory budget for responses, shared by its clients.
+    /// The member's budget for responses, shared by its clients.
     pub responses_bytes_max: usize,
     /// Approximate size of one history read.
     pub history_bytes: usize,
-    /// Maximum number of watchers on this core. Each takes about a kilobyte.
+    /// Maximum number of watchers on the member. Each takes about a kilobyte.
     pub watchers_max: usize,
 }
 
@@ -225,9 +225,20 @@ pub struct Hub {
 }
 
 impl Hub {
+    /// The only hub of a member.
     pub fn new(core: CoreId, config: HubConfig) -> Hub {
-        let memory = ResponseMemory::default();
-        let shares = Shares::new(config.responses_bytes_max, config.watchers_max, memory.clone());
+        Hub::sharing(
+            core,
+            config,
+            &WatchBudgets::new(config.responses_bytes_max, config.watchers_max, 1),
+        )
+    }
+
+    /// One of several hubs. A watcher that waits for memory on another core continues at a later
+    /// call of [`Hub::advance`].
+    pub fn sharing(core: CoreId, config: HubConfig, budgets: &WatchBudgets) -> Hub {
+        let memory = budgets.memory.clone();
+        let shares = Shares::new(budgets);
         Hub { core, config, memory, shares, spare_memory_bytes: u64::MAX, ..Hub::default() }
     }
 
@@ -237,7 +248,7 @@ impl Hub {
         self.term = term;
     }
 
-    /// Sets how much more memory the member can use. A stream fails with
+    /// Sets how much memory a large revision may borrow. A stream fails with
     /// [`StreamError::NoMemory`] if a single revision's events need more.
     pub fn set_spare_memory_bytes(&mut self, bytes: u64) {
         self.spare_memory_bytes = bytes;
@@ -308,12 +319,6 @@ impl Hub {
             slow: self.watchers.iter().filter(|watcher| watcher.is_slow()).count(),
             pending: self.pending.len(),
         }
-    }
-
-    /// The number of this core's watchers as counted toward [`HubConfig::watchers_max`]. A watcher
-    /// with long keys counts as several.
-    pub fn watchers_weight(&self) -> usize {
-        self.shares.watchers_weight()
     }
 
     pub fn config(&self) -> &HubConfig {

@@ -25,9 +25,12 @@ use super::throttle::Throttle;
 use crate::engine::core::Core;
 use crate::engine::message::Origin;
 use crate::engine::message::checkpoint::{Growth, Message};
-use crate::engine::turn::{BackgroundWork, CheckpointBuild, Decision, Effects, LogEvent, Memory};
+use crate::engine::turn::{BackgroundWork, CheckpointBuild, Decision, Effects, LogEvent};
 use crate::lane::Cut;
+use crate::memory::Memory;
 use crate::request::{DefragmentResult, Reply, ReplyBody};
+
+const FOR_CLIENT: Reason = Reason::Request("a client requested it");
 
 /// The delay before a failed build is retried.
 const RETRY_MS: u64 = 5_000;
@@ -68,8 +71,6 @@ pub struct CheckpointDirector {
 /// Describes the checkpoint in progress, or else the latest one.
 #[derive(Default)]
 struct Properties {
-    /// See [`Reason::is_early`].
-    is_early: bool,
     /// Whether the checkpoint has pinned garbage.
     keeps_pinned: bool,
     /// During a downgrade, whether the older release can read the checkpoint.
@@ -99,7 +100,7 @@ impl CheckpointDirector {
         }
         CheckpointDirector {
             policy,
-            throttle: Throttle::unlimited(),
+            throttle: Throttle::default(),
             stage: Stage::Idle,
             latest,
             properties: Properties::default(),
@@ -142,7 +143,7 @@ impl CheckpointDirector {
         if is_awaited || self.defragmentation.is_some() || self.throttle.limits_writes() {
             return 100;
         }
-        self.policy.build_percent(self.properties.is_early)
+        self.policy.build_percent()
     }
 
     /// What is corrupt in the latest checkpoint.
@@ -192,7 +193,6 @@ impl CheckpointDirector {
         let Growth { log_bytes, memory_bytes } = self.policy.grown();
         let decision = Decision::Checkpoint { reason: reason.text(), log_bytes, memory_bytes };
         fx.log_events.push(LogEvent::Decision(decision));
-        self.properties.is_early = reason.is_early();
         self.stage = Stage::Wanted;
         core.order.checkpoints().hold_cuts(true);
         core.want_turn();
@@ -302,6 +302,7 @@ impl CheckpointDirector {
         };
         let Some(checkpoint) = checkpoint else {
             *retry_at_ms = Some(core.now_ms() + RETRY_MS);
+            self.policy.on_failed();
             self.shutdown.deadline_ms = None;
             for origin in self.waiting.drain(..).chain(self.waiting_for_next.drain(..)) {
                 let reply = Reply { revision: core.revision(), body: ReplyBody::CheckpointFailed };
@@ -340,12 +341,8 @@ impl CheckpointDirector {
             }
         }
         self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new(), rest };
-        let is_early = self.properties.is_early;
-        let swap = || Message::Swap {
-            checkpoint: Arc::clone(&checkpoint),
-            cuts: Arc::clone(&cuts),
-            is_early,
-        };
+        let swap =
+            || Message::Swap { checkpoint: Arc::clone(&checkpoint), cuts: Arc::clone(&cuts) };
         core.send_to_all(swap, fx);
     }
 
@@ -391,9 +388,9 @@ impl CheckpointDirector {
             self.defragmentation = None;
         }
         if !self.waiting.is_empty() {
-            self.begin(Reason::Client, core, fx);
+            self.begin(FOR_CLIENT, core, fx);
         } else if self.defragmentation.is_some() {
-            self.begin(Reason::Defragmentation, core, fx);
+            self.begin(Reason::Request("the files are being defragmented"), core, fx);
         }
     }
 

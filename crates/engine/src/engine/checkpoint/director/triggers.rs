@@ -8,14 +8,15 @@ use cored_store::format_version::{Downgrade, Release};
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
 
-use super::{CheckpointDirector, STOP_MS};
+use super::{CheckpointDirector, FOR_CLIENT, STOP_MS};
 use crate::engine::checkpoint::policy::Observation;
 use crate::engine::checkpoint::reason::Reason;
 use crate::engine::checkpoint::stage::Stage;
 use crate::engine::core::Core;
 use crate::engine::message::Origin;
 use crate::engine::message::checkpoint::Growth;
-use crate::engine::turn::{BackgroundWork, Effects, Memory, Pressure};
+use crate::engine::turn::{BackgroundWork, Effects};
+use crate::memory::Memory;
 
 impl CheckpointDirector {
     /// Starts a checkpoint if one is due, or else retries or speeds up the build in progress.
@@ -27,11 +28,10 @@ impl CheckpointDirector {
                 self.waiting.is_empty() && self.waiting_for_next.is_empty(),
                 "clients wait for a checkpoint that was never started"
             );
-            let observed = self.observe(core, releases, collectable);
-            if observed.copy_needs_room {
-                self.defragmentation.get_or_insert_default();
-            }
-            if let Some(reason) = self.policy.due(&observed) {
+            let needed = self.needed(core, releases).map(Reason::Request);
+            if let Some(reason) =
+                needed.or_else(|| self.policy.due(&self.observe(core, collectable)))
+            {
                 self.begin(reason, core, fx);
             }
         } else {
@@ -41,7 +41,7 @@ impl CheckpointDirector {
     }
 
     /// Tells `Pins` whether a checkpoint keeps compacted versions for pinned reads. If the quota is
-    /// reached or the memory pressure is high, also revokes the pins that keep garbage from being
+    /// reached or a member lacks memory, also revokes the pins that keep garbage from being
     /// collected.
     fn update_pins(&mut self, core: &Core) {
         // The latest checkpoint keeps such versions until the one in progress has replaced it.
@@ -54,37 +54,46 @@ impl CheckpointDirector {
         // With 0 bytes, this revokes pins only if the store is already at its quota. A client's
         // write makes the same check, but this member may be receiving no such writes.
         core.order.usage().make_space(0);
-        if self.policy.memory.pressure >= Pressure::High {
+        if self.policy.is_short_of_room() {
             core.order.pins().give_way();
         }
     }
 
-    fn observe(
-        &self,
-        core: &Core,
-        releases: &BTreeMap<u64, Release>,
-        collectable: Revision,
-    ) -> Observation {
-        let usage = core.order.usage();
+    /// Why the files need a checkpoint, if they do.
+    fn needed(&mut self, core: &Core, releases: &BTreeMap<u64, Release>) -> Option<&'static str> {
         let latest = self.latest.as_deref();
-        // Skip the search for garbage in the files while it is too soon for a checkpoint that would
-        // remove the garbage.
-        let may_shrink = self.policy.may_shrink(core.now_ms());
+        if latest.is_some_and(Checkpoint::needs_repair) {
+            return Some("a file is corrupt");
+        }
+        // A defragmentation frees space for a copy to this member, or shrinks the checkpoint that a
+        // peer wants to copy.
+        if self.policy.may_shrink(core.now_ms())
+            && latest.is_some_and(Checkpoint::is_defragmentation_requested)
+            && self.is_fragmented()
+        {
+            self.defragmentation.get_or_insert_default();
+            return Some("a copy of a checkpoint needs room");
+        }
+        if core.control.version.downgrade == Downgrade::Written
+            && self.has_newer_formats(core, releases)
+        {
+            return Some("the cluster is being downgraded");
+        }
+        None
+    }
+
+    fn observe(&self, core: &Core, collectable: Revision) -> Observation {
+        let usage = core.order.usage();
+        let has_released_versions =
+            self.properties.keeps_pinned && collectable == core.control.compacted;
         Observation {
             now_ms: core.now_ms(),
-            is_open: core.is_open(),
             in_use_bytes: u64::try_from(usage.bytes_in_use()).unwrap_or(0),
-            is_quota_half_full: usage.is_half_full(),
             collectable,
-            has_released_versions: self.properties.keeps_pinned
-                && collectable == core.control.compacted,
-            needs_repair: latest.is_some_and(Checkpoint::needs_repair),
-            needs_cleaning: may_shrink && latest.is_some_and(Checkpoint::needs_cleaning),
-            copy_needs_room: may_shrink
-                && latest.is_some_and(Checkpoint::is_defragmentation_requested)
-                && self.is_fragmented(),
-            needs_older_formats: core.control.version.downgrade == Downgrade::Written
-                && self.has_newer_formats(core, releases),
+            is_quota_short: has_released_versions && usage.is_half_full(),
+            // Skip the search for garbage in the files while it is too soon to remove it.
+            needs_cleaning: self.policy.may_shrink(core.now_ms())
+                && self.latest.as_deref().is_some_and(Checkpoint::needs_cleaning),
         }
     }
 
@@ -104,26 +113,31 @@ impl CheckpointDirector {
             // If a checkpoint is in progress, the defragmentation starts after it.
             self.defragmentation.get_or_insert_default();
             if self.stage.is_idle() {
-                self.begin(Reason::FullDisk, core, fx);
+                self.begin(Reason::Request("the disk is full"), core, fx);
             }
         }
     }
 
     pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
         self.policy.memory = memory;
-        // The cores take 0 spare bytes to mean "short of memory", and then free all the old state
-        // that they can. Unless the pressure is high, the value must therefore be at least 1.
-        let spare_bytes =
-            if memory.pressure >= Pressure::High { 0 } else { memory.room_bytes.max(1) };
-        core.order.usage().set_spare_memory_bytes(spare_bytes);
         self.update_throttle(core, fx);
+    }
+
+    /// Records the size of the stored data besides the index.
+    pub fn set_other_stored_bytes(&mut self, bytes: u64) {
+        self.policy.other_stored_bytes = bytes;
+    }
+
+    /// Records whether the stored data is too large for another member.
+    pub fn set_too_large_elsewhere(&mut self, is_too_large: bool) {
+        self.policy.is_too_large_elsewhere = is_too_large;
     }
 
     /// Records how much a core's log and memory usage have grown since its last report or its last
     /// freeze, whichever is later. `last` marks the core's final report at shutdown. After the
     /// final reports of all cores, a leader may start a final checkpoint.
     pub fn grown(&mut self, core: &mut Core, growth: Growth, last: bool, fx: &mut Effects) {
-        self.policy.add_growth(growth, core.now_ms());
+        self.policy.add_growth(growth);
         self.update_throttle(core, fx);
         if last {
             self.shutdown.final_reports += 1;
@@ -138,7 +152,7 @@ impl CheckpointDirector {
         match self.stage {
             Stage::Idle => {
                 self.waiting.push(origin);
-                self.begin(Reason::Client, core, fx);
+                self.begin(FOR_CLIENT, core, fx);
             }
             // The position is not chosen yet, so this checkpoint will cover the client's writes.
             Stage::Wanted => self.waiting.push(origin),
@@ -153,7 +167,7 @@ impl CheckpointDirector {
     pub fn defragment(&mut self, core: &mut Core, origin: Origin, fx: &mut Effects) {
         self.defragmentation.get_or_insert_default().add_client(origin);
         match self.stage {
-            Stage::Idle => self.begin(Reason::Client, core, fx),
+            Stage::Idle => self.begin(FOR_CLIENT, core, fx),
             _ => fx.start(BackgroundWork::Hurry(100)),
         }
     }
@@ -162,16 +176,21 @@ impl CheckpointDirector {
     /// uncheckpointed versions to another core.
     pub fn begin_before_move(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.stage.is_idle() {
-            self.begin(Reason::RangeMove, core, fx);
+            self.begin(Reason::Request("a range is about to move"), core, fx);
         }
     }
 
-    /// Starts a checkpoint if a peer needs to copy one. Called every turn rather than every tick,
-    /// because that peer cannot catch up in the meantime.
-    pub fn begin_if_requested(&mut self, core: &mut Core, fx: &mut Effects) {
-        let can_begin = self.stage.is_idle() && !core.is_stopping();
-        if can_begin && core.order.checkpoints().take_request() {
-            self.begin(Reason::Peer, core, fx);
+    /// Starts a checkpoint if a peer needs to copy one, or the growth has reached a threshold. Called
+    /// every turn, because that peer cannot catch up in the meantime, and clients can write several
+    /// times a small member's threshold within one tick.
+    pub fn begin_if_urgent(&mut self, core: &mut Core, fx: &mut Effects) {
+        if !self.stage.is_idle() || core.is_stopping() {
+            return;
+        }
+        if core.order.checkpoints().take_request() {
+            self.begin(Reason::Request("another member needs it"), core, fx);
+        } else if let Some(reason) = self.policy.due_for_growth() {
+            self.begin(reason, core, fx);
         }
     }
 
@@ -184,7 +203,7 @@ impl CheckpointDirector {
         }
         self.shutdown.deadline_ms = Some(core.now_ms() + STOP_MS);
         if self.stage.is_idle() && self.policy.is_due_at_shutdown() {
-            self.begin(Reason::Shutdown, core, fx);
+            self.begin(Reason::Request("the member is stopping"), core, fx);
         }
     }
 }

@@ -7,7 +7,8 @@ fn a_stream_fails_if_a_revision_does_not_fit_in_memory() {
     let value = "v".repeat(1 << 20);
     // The number of events that are read until the stream fails, or 20.
     let read_events = |fragment, spare_mib: u64| {
-        let mut harness = Harness::at(5);
+        let config = HubConfig { responses_bytes_max: 1 << 20, ..HubConfig::default() };
+        let mut harness = Harness::with(5, config);
         harness.hub.set_spare_memory_bytes(spare_mib << 20);
         harness.create(pb::WatchCreateRequest { start_revision: 5, fragment, ..on("a") });
         harness.response();
@@ -24,8 +25,8 @@ fn a_stream_fails_if_a_revision_does_not_fit_in_memory() {
         }
         20
     };
-    assert_eq!([0, 18, 40].map(|spare_mib| read_events(false, spare_mib)), [2, 12, 20]);
-    assert_eq!([0, 18].map(|spare_mib| read_events(true, spare_mib)), [2, 20]);
+    assert_eq!([0, 18, 50].map(|spare_mib| read_events(false, spare_mib)), [2, 9, 20]);
+    assert_eq!([0, 22].map(|spare_mib| read_events(true, spare_mib)), [2, 20]);
 }
 
 #[test]

@@ -114,11 +114,11 @@ fn closed_streams_release_their_memory() {
 }
 
 #[test]
-fn a_client_may_use_only_half_of_the_watcher_limit() {
+fn a_client_may_use_only_two_thirds_of_the_watcher_limit() {
     let mut clients = Clients::new();
     clients.now.watermark = Revision(0);
     clients.watch_from_the_first_revision(STALLED, 1);
-    (1..2100).for_each(|_| clients.create(1));
+    (1..2767).for_each(|_| clients.create(1));
     let rejected = |clients: &Clients| {
         let responses = clients.responses.iter().map(|it| pb::WatchResponse::decode(it.clone()));
         responses.filter(|it| it.as_ref().is_ok_and(|it| it.cancel_reason == TOO_MANY)).count()
@@ -153,7 +153,7 @@ fn an_owner_leaves_watchers_to_others_however_many_connections_it_has() {
         clients.hub.counts().watchers - before
     };
     assert_eq!((1..20).map(|client| fill(client, 1)).sum::<usize>(), 3001);
-    assert_eq!(fill(20, 2), 500);
+    assert_eq!(fill(20, 2), 667);
 }
 
 #[test]

@@ -13,7 +13,7 @@ fn suspend(harness: &mut Harness) -> Box<SuspendedStream> {
         panic!("expected the stream's state")
     };
     assert!(harness.actions.iter().all(|action| matches!(action, Action::Unregister { .. })));
-    assert_eq!((harness.hub.counts().streams, harness.hub.watchers_weight()), (0, 0));
+    assert_eq!((harness.hub.counts().streams, harness.hub.shares.watchers_weight()), (0, 0));
     state
 }
 

@@ -8,11 +8,17 @@ use cored_api::shares::response_memory::{Account, Memory};
 use cored_api::shares::{MemberShares, Shares};
 use futures_lite::future::block_on;
 
-use super::Verdict::{Close, Pause, Read};
+use self::Verdict::{Close, Read};
 use super::*;
 use crate::FrontLimits;
 
 const MIB: usize = 1 << 20;
+
+#[derive(Debug, PartialEq)]
+enum Verdict {
+    Read,
+    Close,
+}
 
 struct Core {
     registry: Registry,
@@ -20,10 +26,10 @@ struct Core {
 }
 
 fn cores<const N: usize>() -> [Core; N] {
-    let member = Arc::<MemberShares>::default();
+    let member = MemberShares::new(FrontLimits::default().pools, N);
     let mut handles = ClientMemory::for_cores(N).into_iter();
     std::array::from_fn(|_| {
-        let shares = Shares::new(Arc::clone(&member), FrontLimits::default().pools);
+        let shares = Shares::new(Arc::clone(&member));
         let registry = Registry::new(handles.next().expect("one per core"));
         Core { registry, memory: Memory::new(shares, Duration::MAX, Duration::MAX) }
     })
@@ -42,11 +48,11 @@ impl Core {
 }
 
 fn verdict(connection: &Registration<'_>) -> Verdict {
-    connection.verdict(&Context::from_waker(Waker::noop()))
+    if connection.verdict(&Context::from_waker(Waker::noop())).is_some() { Close } else { Read }
 }
 
-fn close(close_bytes: usize) -> Relief {
-    Relief { close_bytes, pause_bytes: 0, spared_bytes: 0 }
+fn close(bytes: usize) -> Relief {
+    Relief { bytes, cause: Cause::Shortage }
 }
 
 #[test]
@@ -55,12 +61,10 @@ fn the_largest_holders_are_picked_until_the_amount_is_reached() {
     let all = [(1, 9), (2, 4), (2, 4), (2, 3), (3, 5)];
     let all = all.map(|(host, mib)| core.connect(host, mib * MIB));
     let verdicts = || all.each_ref().map(verdict);
-    core.registry.apply(Relief { pause_bytes: 15 * MIB, close_bytes: 0, spared_bytes: 0 });
-    assert_eq!(verdicts(), [Pause, Pause, Pause, Read, Read]);
-    core.registry.apply(Relief { pause_bytes: 5 * MIB, close_bytes: 1, spared_bytes: 0 });
-    assert_eq!(verdicts(), [Pause, Read, Close, Read, Read]);
-    core.registry.apply(Relief::default());
+    core.registry.apply(close(1));
     assert_eq!(verdicts(), [Read, Read, Close, Read, Read]);
+    core.registry.apply(close(15 * MIB));
+    assert_eq!(verdicts(), [Close, Close, Close, Read, Read]);
 }
 
 #[test]
@@ -85,7 +89,7 @@ fn the_others_wait_until_the_picked_connections_are_closed() {
     let newcomer = core.connect(3, 0);
     let is_woken = Arc::new(Flag(AtomicBool::new(false)));
     let waker = Waker::from(Arc::clone(&is_woken));
-    assert_eq!(newcomer.verdict(&Context::from_waker(&waker)), Read);
+    assert_eq!(newcomer.verdict(&Context::from_waker(&waker)), None);
     assert!(newcomer.defers());
     drop(first);
     assert!(!is_woken.0.load(Relaxed));
@@ -94,11 +98,13 @@ fn the_others_wait_until_the_picked_connections_are_closed() {
 }
 
 #[test]
-fn clients_that_hold_little_together_are_spared() {
+fn only_the_connections_themselves_count_toward_their_budget() {
     let [core] = cores();
-    let all = [(1, 9), (2, 2), (3, 1)].map(|(host, mib)| core.connect(host, mib * MIB));
-    core.registry.apply(Relief { spared_bytes: 4 * MIB, ..close(usize::MAX) });
-    assert_eq!(all.each_ref().map(verdict), [Close, Read, Read]);
+    let account = core.account(1);
+    let _response = block_on(account.reserve(9 * MIB)).start_sending(9 * MIB);
+    let all = [core.registry.register(&Rc::new(Footprint::new(&account))), core.connect(2, 100)];
+    core.registry.apply(Relief { bytes: 1, cause: Cause::Budget });
+    assert_eq!(all.each_ref().map(verdict), [Read, Close]);
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! Pauses or closes the connections that hold the most memory, on request. It does not know why
-//! memory is short.
+//! Closes the connections that hold the most memory, on request.
 //!
 //! The connections of one owner (a user, or else an address) count together, on all cores. The next
 //! to be picked is always the largest connection of the owner that holds the most:
@@ -28,21 +27,28 @@ use atomic_waker::AtomicWaker;
 
 use super::footprint::Footprint;
 
-/// An owner's smallest connections are never picked, up to this total. It suffices for a client with
-/// a few streams.
+/// A [`Cause::Shortage`] spares an owner's smallest connections, up to this total. It suffices for a
+/// client with a few streams.
 const SPARED_BYTES: usize = 64 << 10;
 
-/// How much of the clients' memory to act on, for the whole member. The default resumes reading.
+/// A request to close the largest holders of the whole member, until they held `bytes` together. The
+/// default ends a series of requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Relief {
-    /// Stop reading from the largest holders, until they hold this much together. All others are
-    /// read again. A paused connection still sends, but does not notice if its client disconnects.
-    pub pause_bytes: usize,
-    /// Close the largest holders, until they held this much together.
-    pub close_bytes: usize,
-    /// Pick no further connection once the remaining ones hold at most this much together. Memory is
-    /// then short for another reason.
-    pub spared_bytes: usize,
+    pub bytes: usize,
+    pub cause: Cause,
+}
+
+/// Why connections are closed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, thiserror::Error)]
+pub enum Cause {
+    /// Only what they hold of that budget counts.
+    #[default]
+    #[error("the connections exceed their memory, and this client holds the most")]
+    Budget,
+    /// Their requests, responses and watch events count too.
+    #[error("the member is short of memory, and this client holds the most")]
+    Shortage,
 }
 
 /// Controls the memory of one core's connections, from any thread.
@@ -59,7 +65,7 @@ struct CoreSlot {
     /// A hint that there is one, which is cheaper to read.
     has_request: AtomicBool,
     waker: AtomicWaker,
-    /// As of the last request. `None` if that was to resume.
+    /// As of the last request. `None` if that has ended a series.
     holdings: Mutex<Option<Vec<Holding>>>,
 }
 
@@ -73,26 +79,18 @@ struct Holding {
     core: usize,
 }
 
-/// What a connection has to do.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Verdict {
-    #[default]
-    Read,
-    Pause,
-    Close,
-}
-
 /// A core's connections.
 pub(super) struct Registry {
     memory: ClientMemory,
     entries: RefCell<BTreeMap<u64, Rc<Entry>>>,
-    /// How many of them have [`Verdict::Close`].
+    /// How many of them must close.
     closing: Cell<usize>,
 }
 
 struct Entry {
     footprint: Rc<Footprint>,
-    verdict: Cell<Verdict>,
+    /// Set once the connection must close.
+    verdict: Cell<Option<Cause>>,
     /// Whether it has skipped a poll, which it makes up for once no connection is closing.
     is_deferred: Cell<bool>,
     waker: Cell<Option<Waker>>,
@@ -186,32 +184,26 @@ impl Registry {
         let core = self.memory.core;
         let mut own = None;
         if relief != Relief::default() {
-            own = Some(entries.values().map(|entry| entry.holding(core)).collect());
+            own = Some(entries.values().map(|entry| entry.holding(core, relief.cause)).collect());
         }
-        let mut verdicts = BTreeMap::new();
-        let mut larger_bytes = 0;
         let holdings = self.memory.exchange(own).unwrap_or_default();
-        let all_bytes: usize = holdings.iter().map(|holding| holding.bytes).sum();
-        for holding in rank(holdings) {
-            if all_bytes - larger_bytes <= relief.spared_bytes {
+        let spared_bytes = if relief.cause == Cause::Shortage { SPARED_BYTES } else { 0 };
+        let mut closed_bytes = 0;
+        for holding in rank(holdings, spared_bytes) {
+            if closed_bytes >= relief.bytes {
                 break;
             }
-            let verdict = if larger_bytes < relief.close_bytes {
-                Verdict::Close
-            } else if larger_bytes < relief.pause_bytes {
-                Verdict::Pause
-            } else {
-                break;
-            };
-            larger_bytes += holding.bytes;
-            if holding.core == core {
-                verdicts.insert(holding.number, verdict);
+            closed_bytes += holding.bytes;
+            if holding.core == core
+                && let Some(entry) = entries.get(&holding.number)
+                && entry.verdict.replace(Some(relief.cause)).is_none()
+            {
+                self.closing.update(|count| count + 1);
+                if let Some(waker) = entry.waker.take() {
+                    waker.wake();
+                }
             }
         }
-        for (number, entry) in entries.iter() {
-            entry.set(verdicts.get(number).copied().unwrap_or_default());
-        }
-        self.closing.set(entries.values().filter(|it| it.verdict.get() == Verdict::Close).count());
     }
 
     fn wake_deferred(&self) {
@@ -226,7 +218,7 @@ impl Registry {
 }
 
 /// Returns the connections that may be picked, in the order in which they are.
-fn rank(mut holdings: Vec<Holding>) -> impl Iterator<Item = Holding> {
+fn rank(mut holdings: Vec<Holding>, spared_bytes: usize) -> impl Iterator<Item = Holding> {
     holdings.sort_unstable_by_key(|it| (it.owner, it.bytes, it.number, it.core));
     let mut ranked = Vec::new();
     for owned in holdings.chunk_by(|one, next| one.owner == next.owner) {
@@ -234,7 +226,7 @@ fn rank(mut holdings: Vec<Holding>) -> impl Iterator<Item = Holding> {
         let mut owner_bytes = 0;
         for holding in owned {
             owner_bytes += holding.bytes;
-            if owner_bytes > SPARED_BYTES {
+            if owner_bytes > spared_bytes {
                 ranked.push((owner_bytes, *holding));
             }
         }
@@ -244,27 +236,20 @@ fn rank(mut holdings: Vec<Holding>) -> impl Iterator<Item = Holding> {
 }
 
 impl Entry {
-    fn holding(&self, core: usize) -> Holding {
+    fn holding(&self, core: usize, cause: Cause) -> Holding {
         let share = self.footprint.share();
-        let bytes = self.footprint.bytes();
+        let bytes = match cause {
+            Cause::Budget => self.footprint.connection_bytes(),
+            Cause::Shortage => self.footprint.bytes(),
+        };
         Holding { owner: share.owner_id(), bytes, number: share.number(), core }
-    }
-
-    /// [`Verdict::Close`] is final.
-    fn set(&self, verdict: Verdict) {
-        if self.verdict.get() != verdict && self.verdict.get() != Verdict::Close {
-            self.verdict.set(verdict);
-            if let Some(waker) = self.waker.take() {
-                waker.wake();
-            }
-        }
     }
 }
 
 impl Registration<'_> {
-    /// Returns the current verdict, and wakes the connection's task when it changes.
+    /// Returns why the connection must close, if it must. Otherwise wakes its task when it does.
     #[inline]
-    pub(super) fn verdict(&self, cx: &Context<'_>) -> Verdict {
+    pub(super) fn verdict(&self, cx: &Context<'_>) -> Option<Cause> {
         // The registry's own task would run only after all ready connections had read once more.
         if self.registry.slot().has_request.load(Relaxed) {
             self.registry.carry_out_request();
@@ -290,7 +275,7 @@ impl Registration<'_> {
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
         self.registry.entries.borrow_mut().remove(&self.entry.footprint.share().number());
-        if self.entry.verdict.get() == Verdict::Close {
+        if self.entry.verdict.get().is_some() {
             self.registry.closing.update(|count| count - 1);
             if self.registry.closing.get() == 0 {
                 self.registry.wake_deferred();

@@ -1,0 +1,80 @@
+//! A member's memory: the [plan](MemoryPlan) that divides it, and how the replicated data is compared
+//! with its budgets. Nothing here measures anything, so that a simulation is deterministic.
+//!
+//! *Stored* data is the checkpoint's index, the leases with their keys, the users and the limits.
+//! *New versions* are those that no checkpoint has yet.
+
+mod plan;
+
+pub use plan::MemoryPlan;
+
+/// What a member needs without data, cores and clients.
+const PROCESS_BYTES: u64 = 24 << 20;
+
+/// A replay also holds the log entries of the new versions, but at most this much of them.
+const REPLAYED_ENTRIES_BYTES_MAX: u64 = 128 << 20;
+
+/// The new versions grow to this many times the threshold for a checkpoint until that is complete.
+pub(crate) const VERSIONS_PER_THRESHOLD: u64 = 3;
+
+/// The least memory with which a member can load this much stored data, replay these new versions,
+/// and create a checkpoint. A running member accepts data by the same formula.
+pub fn memory_to_start(stored_bytes: u64, versions_bytes: u64) -> u64 {
+    let replay_bytes =
+        versions_bytes.saturating_add(versions_bytes.min(REPLAYED_ENTRIES_BYTES_MAX));
+    (PROCESS_BYTES + stored_bytes / 8).saturating_add(stored_bytes).saturating_add(replay_bytes)
+}
+
+/// See [`MemoryPlan::loans`].
+fn loan_bytes(stored_bytes_max: u64) -> u64 {
+    stored_bytes_max / 16
+}
+
+/// What one large operation may borrow on a member that has `stored_bytes` of `stored_bytes_max`.
+pub(crate) fn spare_bytes(stored_bytes_max: u64, stored_bytes: u64) -> u64 {
+    stored_bytes_max.saturating_sub(stored_bytes).saturating_add(loan_bytes(stored_bytes_max))
+}
+
+/// The largest deletion on such a member. Its tombstones are new versions, so it also has a part of
+/// their budget. A full member can therefore still delete its keys, in several requests.
+pub(crate) fn deletion_bytes_max(stored_bytes_max: u64, stored_bytes: u64) -> u64 {
+    spare_bytes(stored_bytes_max, stored_bytes).saturating_add(stored_bytes_max / 8)
+}
+
+/// The engine's budgets, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Memory {
+    /// The member is full once its stored data has this size.
+    pub stored_bytes_max: u64,
+    /// A checkpoint is due when the versions written since the last one use this much.
+    pub versions_bytes_max: u64,
+    /// The limit without the margin.
+    pub usable_bytes: u64,
+    /// Whether the measured use has reached the margin, whatever the cause. The member then frees
+    /// what it can, and slows down. That never affects the other members' writes.
+    pub is_short: bool,
+}
+
+impl Memory {
+    /// A member that never runs out of memory.
+    pub const fn ample(versions_bytes_max: u64) -> Memory {
+        Memory {
+            stored_bytes_max: u64::MAX,
+            versions_bytes_max,
+            usable_bytes: u64::MAX,
+            is_short: false,
+        }
+    }
+
+    /// Whether the new versions exceed their budget, and also what the stored data leaves unused.
+    pub(crate) fn overflows(&self, stored_bytes: u64, versions_bytes: u64) -> bool {
+        let budget_bytes = self.versions_bytes_max.saturating_mul(VERSIONS_PER_THRESHOLD);
+        memory_to_start(stored_bytes.min(self.stored_bytes_max), versions_bytes)
+            > memory_to_start(self.stored_bytes_max, budget_bytes)
+    }
+
+    /// Whether the member could hardly start with any more data.
+    pub(crate) fn is_exhausted(&self, stored_bytes: u64, versions_bytes: u64) -> bool {
+        memory_to_start(stored_bytes, versions_bytes) > self.usable_bytes
+    }
+}
