@@ -207,7 +207,6 @@ fn a_learner_that_is_too_small_falls_behind_until_the_data_fits_again() {
     cluster.restart_with(1, |command| cgroup.add(command));
     cluster.wait_ready(1);
     put_long_keys(cluster.ports()[0], 0, 2 * FULL_MB);
-    assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
     wait_until("it is left behind", || cluster.log(0).contains("which falls behind"));
     let put = json!({ "key": b64("key") });
     assert_eq!(cluster.call(0, "/v3/kv/put", &put).0, 200);
@@ -219,11 +218,11 @@ fn a_learner_that_is_too_small_falls_behind_until_the_data_fits_again() {
     assert_eq!(cluster.call(0, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
     let read = json!({ "key": b64("key"), "serializable": true });
     wait_until("it has caught up", || {
-        // It restarts if it copies a checkpoint.
         let response = Http::try_connect(cluster.ports()[1])
             .and_then(|mut http| http.call("/v3/kv/range", &read));
         response.is_ok_and(|(_, response)| response["header"]["revision"] == *revision)
     });
+    assert!(!cluster.log(1).contains(BACKSTOP));
     assert_eq!(cgroup.oom_kills(), 0);
 }
 

@@ -57,8 +57,9 @@ pub struct Policy {
     pub memory: Memory,
     /// The stored data besides the index: leases and their keys, users and limits.
     pub other_stored_bytes: u64,
-    /// Whether the stored data is too large for another member. Only a leader knows.
-    pub is_too_large_elsewhere: bool,
+    /// The lowest budget for stored data among the other members that have no room, or `u64::MAX`.
+    /// Only a leader knows.
+    pub full_elsewhere_bytes: u64,
     /// Whether the checkpoint in progress has failed at least once.
     has_failed: bool,
     latest: CheckpointSizes,
@@ -104,7 +105,7 @@ impl Policy {
             scales_wal_limit,
             memory,
             other_stored_bytes: 0,
-            is_too_large_elsewhere: false,
+            full_elsewhere_bytes: u64::MAX,
             has_failed: false,
             latest: CheckpointSizes::default(),
             compacted: Revision::default(),
@@ -118,6 +119,12 @@ impl Policy {
     pub fn due(&self, observed: &Observation) -> Option<Reason> {
         if let Some(reason) = self.due_for_growth() {
             return Some(reason);
+        }
+        // Only a checkpoint shows whether the new versions have outgrown another member.
+        let room_elsewhere_bytes = self.full_elsewhere_bytes.saturating_sub(self.stored_bytes());
+        let may_exceed_it = (1..=self.grown.memory_bytes).contains(&room_elsewhere_bytes);
+        if may_exceed_it && self.may_shrink(observed.now_ms) {
+            return Some(Reason::Versions);
         }
         let is_short = self.is_short_of_room() || observed.is_quota_short;
         let logical_bytes = self.latest.logical_bytes;
@@ -209,7 +216,8 @@ impl Policy {
 
     /// Whether garbage keeps a member full or short of memory.
     pub fn is_short_of_room(&self) -> bool {
-        self.memory.is_short || self.full_memory().is_some() || self.is_too_large_elsewhere
+        let is_too_large_elsewhere = self.stored_bytes() >= self.full_elsewhere_bytes;
+        self.memory.is_short || self.full_memory().is_some() || is_too_large_elsewhere
     }
 
     /// The reason why this member has no memory for further writes, or `None` if it has.
@@ -296,6 +304,17 @@ mod tests {
         assert_eq!(grown_by(255, 63).due(&observed), None);
         assert_eq!(grown_by(256, 63).due(&observed), Some(Reason::Logs));
         assert_eq!(grown_by(256, 64).due(&observed), Some(Reason::Versions));
+    }
+
+    #[test]
+    fn a_leader_finds_out_whether_its_data_fits_in_a_full_member() {
+        let due = |stored_mib: u64, full_elsewhere_mib: u64| {
+            let mut policy = grown_by(0, 10);
+            policy.other_stored_bytes = stored_mib << 20;
+            policy.full_elsewhere_bytes = full_elsewhere_mib << 20;
+            policy.due(&Observation::default())
+        };
+        assert_eq!([due(5, 16), due(5, 15), due(15, 15)], [None, Some(Reason::Versions), None]);
     }
 
     #[test]

@@ -13,8 +13,8 @@
 //! grow the store are rejected, but deletions are allowed.
 //!
 //! A member whose budget does not hold the stored data is *left behind*, unless a quorum needs it:
-//! the leader sends it no entries, so that it stays within its memory. It catches up once the data is
-//! small enough again. A member whose disk stays full keeps logging into its reserved space instead.
+//! the leader sends it no entries, so that it stays within its memory, and retains none for it. Once
+//! the data is small enough again, it copies a checkpoint. A member whose disk stays full keeps logging into its reserved space instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -287,8 +287,9 @@ impl Coordinator {
         for member in left_behind.difference(&before) {
             fx.log_events.push(LogEvent::LeftBehind { member: core.named(*member) });
         }
-        let is_too_large = core.members.others().any(|member| spaces.is_too_small(member));
-        self.checkpoint.set_too_large_elsewhere(is_too_large);
+        let full = core.members.others().filter(|member| spaces.is_full(*member));
+        let full_bytes = full.map(|member| spaces.stored_bytes_max(member)).min();
+        self.checkpoint.set_full_elsewhere_bytes(full_bytes.unwrap_or(u64::MAX));
     }
 
     fn update_alarms(&mut self, core: &mut Core) {

@@ -12,6 +12,7 @@ use crate::engine::message::moves::RangeMove;
 use crate::engine::message::operations::Want;
 use crate::engine::message::{Message, Origin};
 use crate::lane::{Cut, Cuts, ELECTION_TICKS, Group, Voters};
+use crate::order::MemoryUse;
 use crate::request::Request;
 use crate::route::{Claim, ClaimId, Latches};
 use crate::shard::Shard;
@@ -129,13 +130,14 @@ impl LaneState {
 
     /// Updates `replicated_index` on each of the leader's Raft ticks. Unless `keeps_all` is set,
     /// unresponsive members are ignored, so that the entries that only they lack can be evicted.
-    /// The caller sets `keeps_all` while the entries of all lanes fit in their memory budget.
-    pub fn update_replicated(&mut self, keeps_all: bool) {
+    /// The caller sets `keeps_all` while the entries of all lanes fit in their memory budget. Members
+    /// that are left behind never count: the deletion that lets one return may be too large for it.
+    pub fn update_replicated(&mut self, keeps_all: bool, memory: &MemoryUse) {
         self.replicated_index = u64::MAX;
         for (member, matched) in self.group.followers() {
             let ticks = self.silent_ticks.entry(member).or_default();
             *ticks = if self.group.has_heard_from(member) { 0 } else { ticks.saturating_add(1) };
-            if keeps_all || *ticks < UNRESPONSIVE_TICKS {
+            if (keeps_all || *ticks < UNRESPONSIVE_TICKS) && !memory.leaves_behind(member) {
                 self.replicated_index = self.replicated_index.min(matched);
             }
         }

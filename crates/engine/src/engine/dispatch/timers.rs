@@ -109,7 +109,7 @@ impl Engine {
             let state = &mut core.lanes[index];
             state.group.tick();
             if is_leading {
-                state.update_replicated(keeps_all);
+                state.update_replicated(keeps_all, &core.order.usage().memory);
                 core.order.lanes().set_replicated(state.lane(), state.replicated_index);
             }
         }

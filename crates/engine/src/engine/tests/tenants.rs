@@ -5,8 +5,9 @@ use cored_store::txn::TxnError;
 
 use super::*;
 
-fn set(node: &mut Node, kind: Kind, subject: &'static str, max: i64) {
-    let limit = Limit { kind: kind.into(), subject: subject.into(), max, ..Limit::default() };
+fn set(node: &mut Node, kind: Kind, subject: &str, max: i64) {
+    let limit =
+        Limit { kind: kind.into(), subject: subject.to_owned().into(), max, ..Limit::default() };
     node.call(1, Request::Limits(vec![limit])).expect("set");
 }
 

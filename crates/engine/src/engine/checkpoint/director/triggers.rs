@@ -128,9 +128,9 @@ impl CheckpointDirector {
         self.policy.other_stored_bytes = bytes;
     }
 
-    /// Records whether the stored data is too large for another member.
-    pub fn set_too_large_elsewhere(&mut self, is_too_large: bool) {
-        self.policy.is_too_large_elsewhere = is_too_large;
+    /// Sets [`Policy::full_elsewhere_bytes`].
+    pub fn set_full_elsewhere_bytes(&mut self, bytes: u64) {
+        self.policy.full_elsewhere_bytes = bytes;
     }
 
     /// Records how much a core's log and memory usage have grown since its last report or its last
