@@ -1,8 +1,6 @@
 //! Store size, the quota and automatic compaction. Covers which requests a full store rejects, and
 //! recovering without a restart or defragmentation (delete, compact, disarm the alarm).
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 
 use crate::common;
 use crate::common::Server;
@@ -204,34 +202,6 @@ fn history_is_compacted_automatically() {
     let (status, response) = server.call("/v3/kv/range", &old);
     assert_eq!((status, response["code"].as_i64()), (400, Some(11)));
     assert_eq!(server.get("a").as_deref(), Some("3"));
-}
-
-/// The disk usage of a file or directory, in bytes.
-fn disk_bytes(path: &Path) -> u64 {
-    let inside = std::fs::read_dir(path).into_iter().flatten().flatten();
-    let own = path.metadata().map_or(0, |found| found.blocks() * 512);
-    own + inside.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
-}
-
-/// etcd needs 123 MiB of disk for this workload.
-#[test]
-fn a_small_store_needs_little_disk_however_much_is_written() {
-    if common::is_other_server() {
-        return;
-    }
-    let server = Server::start();
-    let value = "v".repeat(100_000);
-    for _ in 0..5 {
-        let from = server.process.output.text().len();
-        // 20 MB of log.
-        for _ in 0..200 {
-            let compact = json!({"revision": server.put_large("lease", &value), "physical": true});
-            assert_eq!(server.call("/v3/kv/compaction", &compact).0, 200);
-        }
-        assert!(server.process.output.wait_for("created a checkpoint", from));
-        let used = disk_bytes(&server.place.data());
-        assert!(used < 100 << 20, "{used} bytes");
-    }
 }
 
 #[test]

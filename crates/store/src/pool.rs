@@ -283,6 +283,10 @@ impl Account {
         self.has_room(more) || self.pool.held() == 0
     }
 
+    pub fn pool_size(&self) -> usize {
+        self.pool.size()
+    }
+
     /// Takes `more`. Returns false instead if that would exceed the share.
     pub fn try_add(&self, more: usize) -> bool {
         let fits = self.has_room(more);

@@ -28,6 +28,10 @@ const PROGRESS_BYTES: usize = 64 << 10;
 /// A call's memory up to this size is counted with its stream.
 pub const UNCHARGED_BYTES: usize = 4 << 10;
 
+/// An owner may hold this fraction (1/n) of the connections' budget even if others have used it up. The
+/// member then closes the largest connections, instead of rejecting the calls of small ones.
+const GUARANTEED_DIVISOR: usize = 64;
+
 const EXHAUSTED: Status = Status::fixed(Code::ResourceExhausted, "etcdserver: too many requests");
 
 /// A core's requests that are partially received, or wait.
@@ -73,8 +77,14 @@ impl Share {
         if bytes <= UNCHARGED_BYTES {
             return Ok(None);
         }
-        let mut charge = self.accounts.connections.charge();
-        if charge.resize(bytes) { Ok(Some(charge)) } else { Err(EXHAUSTED) }
+        let account = &self.accounts.connections;
+        let guaranteed_bytes = account.pool_size() / GUARANTEED_DIVISOR;
+        if account.held_by_owner() + bytes > guaranteed_bytes && !account.has_room(bytes) {
+            return Err(EXHAUSTED);
+        }
+        let mut charge = account.charge();
+        charge.set(bytes);
+        Ok(Some(charge))
     }
 
     /// Charges a request without checking the share.

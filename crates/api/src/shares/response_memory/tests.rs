@@ -141,6 +141,16 @@ fn one_connection_cannot_fill_the_memory_for_requests() {
 }
 
 #[test]
+fn a_small_client_is_not_rejected_because_others_fill_the_budget_for_connections() {
+    let memory = TestMemory::new(100, LONG);
+    let mut others = memory.0.0.shares.connect(None).accounts.connections.charge();
+    others.set(256 << 20);
+    let account = memory.account();
+    let _held = account.hold_request(3 << 20).expect("below a 64th");
+    assert!(account.hold_request(2 << 20).is_err());
+}
+
+#[test]
 fn the_waiting_connections_of_one_owner_delay_no_other_owner() {
     let memory = TestMemory::new(1000, Duration::ZERO);
     let (mut held, mut waiting) = (Vec::new(), Vec::new());
