@@ -177,8 +177,13 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let governor = Governor::new(&checkpoints.settings().cache, &config);
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let restart = reseeder(&events);
-    let (source, requests) =
-        standby::startup::start(&config, data_dir.identity(), Arc::clone(&peer_tls), restart)?;
+    let (source, requests) = standby::startup::start(
+        &config,
+        data_dir.identity(),
+        Arc::clone(&peer_tls),
+        &plan,
+        restart,
+    )?;
     let limits = front_limits(&config, &plan, &machine, &peer_listeners, &members);
     let shared = Arc::new(Shared {
         has_initial_corrupt_check: has_initial_corrupt_check(&config, &members),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use cored_api::upstream::STREAM_WINDOW_BYTES;
 use cored_client::{Avoided, Client, ClusterPin, Settings};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Beyond this many clients, later ones share connections, if possible with their own address.
 const CLIENTS_MAX: usize = 128;
@@ -17,8 +17,30 @@ const CLIENTS_MAX: usize = 128;
 /// The file descriptors of the proxy, with some for the replicator and its probes.
 pub const FILES_MAX: usize = 2 * CLIENTS_MAX + 32;
 
-/// One client's share of the memory for large responses. A single response may exceed it.
-pub(super) const SHARE_BYTES: usize = 32 << 20;
+/// Memory for large responses. A single response may exceed it, and then takes all of it.
+pub(super) struct ResponseBudget {
+    free: Arc<Semaphore>,
+    bytes_max: usize,
+}
+
+impl ResponseBudget {
+    pub(super) fn new(bytes_max: usize) -> ResponseBudget {
+        ResponseBudget { free: Arc::new(Semaphore::new(bytes_max)), bytes_max }
+    }
+
+    pub(super) async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
+        let reserved = Arc::clone(&self.free).acquire_many_owned(self.permits(bytes)).await;
+        reserved.expect("the semaphore is never closed")
+    }
+
+    pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.free).try_acquire_many_owned(self.permits(bytes)).ok()
+    }
+
+    fn permits(&self, bytes: usize) -> u32 {
+        bytes.min(self.bytes_max) as u32
+    }
+}
 
 /// One client's connections, which open on first use.
 struct Pair {
@@ -31,6 +53,8 @@ pub(super) struct Connections {
     settings: Settings,
     pin: ClusterPin,
     avoided: Avoided,
+    /// One client's share of the memory for large responses. A single response may exceed it.
+    share_bytes: usize,
     /// By the client's address, which is `None` for Unix sockets and for this member's own calls.
     sessions: RefCell<HashMap<Option<SocketAddr>, Weak<Session>>>,
     idle: RefCell<Vec<Pair>>,
@@ -42,16 +66,22 @@ pub(super) struct Session {
     client: Option<SocketAddr>,
     pair: Option<Pair>,
     has_canceled: Cell<bool>,
-    /// What is left of [`SHARE_BYTES`].
-    pub(super) share: Arc<Semaphore>,
+    /// What is left of its share of the memory for large responses.
+    pub(super) share: ResponseBudget,
 }
 
 impl Connections {
-    pub(super) fn new(settings: Settings, pin: ClusterPin, avoided: Avoided) -> Rc<Connections> {
+    pub(super) fn new(
+        settings: Settings,
+        pin: ClusterPin,
+        avoided: Avoided,
+        share_bytes: usize,
+    ) -> Rc<Connections> {
         Rc::new(Connections {
             settings,
             pin,
             avoided,
+            share_bytes,
             sessions: RefCell::default(),
             idle: RefCell::default(),
         })
@@ -79,7 +109,7 @@ impl Connections {
             client,
             pair,
             has_canceled: false.into(),
-            share: Arc::new(Semaphore::new(SHARE_BYTES)),
+            share: ResponseBudget::new(self.share_bytes),
         });
         sessions.insert(client, Rc::downgrade(&session));
         session

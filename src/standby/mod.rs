@@ -158,6 +158,7 @@ fn start(
     options: Options,
     directory: PathBuf,
     reseed: reseed::Reseeder,
+    responses_bytes: usize,
 ) -> io::Result<(Arc<Source>, EngineRequests)> {
     let (calls, passed) = mpsc::unbounded_channel();
     let (commands, command_receiver) = futures_channel::mpsc::channel(COMMANDS_MAX);
@@ -186,7 +187,7 @@ fn start(
                 state: published,
             };
             tokio::task::spawn_local(cored_follow::run(network, options, command_receiver));
-            proxy::run(settings, pin, avoided, term, passed).await;
+            proxy::run(settings, pin, avoided, term, passed, responses_bytes).await;
         });
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;

@@ -10,7 +10,6 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -23,9 +22,9 @@ use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_proto::{Method, etcdserverpb as pb};
 use futures_lite::future::or;
 use prost::Message as _;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
-use super::connections::{Connections, SHARE_BYTES, Session};
+use super::connections::{Connections, ResponseBudget, Session};
 
 /// Write responses up to this size are accepted without a memory reservation. Unlike a read, a
 /// write cannot be cancelled and retried once memory is available.
@@ -34,9 +33,8 @@ const WRITE_RESPONSE_BYTES: usize = 16 << 20;
 /// Responses up to this size are covered by the caller's own memory reservation.
 const SMALL_RESPONSE_BYTES: usize = 1 << 20;
 
-/// Memory budget shared by all larger responses. A single response may take all of it while the
-/// others wait, even if it exceeds the budget.
-const LARGE_RESPONSE_BUDGET_BYTES: usize = 256 << 20;
+/// One client's larger responses may take this fraction (1/n) of the budget for responses.
+const SHARE_DIVISOR: usize = 8;
 
 /// After an election at the source, a call that was waiting for its leader gets this much more time.
 /// etcd's followers would wait 7 s for the old leader.
@@ -194,7 +192,7 @@ fn requires_user(message: &str) -> bool {
 
 struct Proxy {
     connections: Rc<Connections>,
-    large: Arc<Semaphore>,
+    large: ResponseBudget,
     /// The source's Raft term.
     term: watch::Receiver<u64>,
     /// `None` until the source has been probed.
@@ -261,10 +259,9 @@ async fn call_unary(
     metadata: &[(&str, &str)],
     request: &Bytes,
     is_read: bool,
-    large: &Arc<Semaphore>,
+    large: &ResponseBudget,
 ) -> Result<Bytes, Error> {
     let source = session.unary();
-    let permits = |bytes: usize| bytes.min(LARGE_RESPONSE_BUDGET_BYTES) as u32;
     let mut bytes_max = if is_read { SMALL_RESPONSE_BYTES } else { WRITE_RESPONSE_BYTES };
     let mut memory = Vec::new();
     let mut may_retry = is_read;
@@ -273,7 +270,7 @@ async fn call_unary(
         let mut response = stream.only_encoded(request, bytes_max).await;
         if let Err(Error::TooLarge { len, .. }) = response
             && !is_read
-            && let Ok(reserved) = Arc::clone(large).try_acquire_many_owned(permits(len))
+            && let Some(reserved) = large.try_reserve(len)
         {
             memory.push(reserved);
             response = stream.resume_only(len).await;
@@ -283,11 +280,8 @@ async fn call_unary(
                 memory.clear();
                 // The response may grow before the retry.
                 bytes_max = len + len / 8;
-                for (pool, bytes) in
-                    [(&session.share, bytes_max.min(SHARE_BYTES)), (large, bytes_max)]
-                {
-                    let reserved = Arc::clone(pool).acquire_many_owned(permits(bytes)).await;
-                    memory.push(reserved.expect("the semaphore is never closed"));
+                for budget in [&session.share, large] {
+                    memory.push(budget.reserve(bytes_max).await);
                 }
             }
             Err(error) => {
@@ -383,19 +377,20 @@ fn status(error: Error) -> Status {
     }
 }
 
-/// Proxies calls until the member exits.
+/// Proxies calls until the member exits. `responses_bytes` is the member's budget for responses.
 pub(super) async fn run(
     settings: Settings,
     pin: ClusterPin,
     avoided: Avoided,
     term: watch::Receiver<u64>,
     mut calls: mpsc::UnboundedReceiver<ProxiedCall>,
+    responses_bytes: usize,
 ) {
     let has_certificate = settings.tls.as_ref().is_some_and(|tls| tls.pair.is_some());
     let settings = Settings { credentials: None, ..settings };
     let proxy = Rc::new(Proxy {
-        connections: Connections::new(settings, pin, avoided),
-        large: Arc::new(Semaphore::new(LARGE_RESPONSE_BUDGET_BYTES)),
+        connections: Connections::new(settings, pin, avoided, responses_bytes / SHARE_DIVISOR),
+        large: ResponseBudget::new(responses_bytes),
         term,
         anonymous: Cell::new((!has_certificate).then_some(Anonymization::NotNeeded)),
     });

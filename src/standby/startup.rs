@@ -11,6 +11,7 @@ use cored_config::tls::Tls;
 use cored_disk::data_dir::{Identity, read_identity};
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::staging::{DataFiles, Stage};
+use cored_engine::memory::MemoryPlan;
 use cored_follow::Options;
 use cored_store::limits::Limits;
 
@@ -71,6 +72,7 @@ pub(crate) fn start(
     config: &Config,
     &Identity { cluster, directory_id, .. }: &Identity,
     peer_tls: Arc<Tls>,
+    plan: &MemoryPlan,
     restart: impl Fn() + Send + Sync + 'static,
 ) -> Result<(Option<Arc<Source>>, Option<EngineRequests>), Failure> {
     let Some(service) = &config.follow else { return Ok((None, None)) };
@@ -98,7 +100,10 @@ pub(crate) fn start(
         peer_tls,
         restart: Box::new(restart),
     };
-    let started = super::start(source, options, config.data_dir.clone(), reseed)
-        .map_err(|source| Failure::System { what: "start the standby thread".into(), source })?;
+    let responses_bytes = plan.responses as usize;
+    let started =
+        super::start(source, options, config.data_dir.clone(), reseed, responses_bytes).map_err(
+            |source| Failure::System { what: "start the standby thread".into(), source },
+        )?;
     Ok((Some(started.0), Some(started.1)))
 }

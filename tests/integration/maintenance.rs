@@ -1,7 +1,6 @@
 //! Store size, the quota and automatic compaction. Covers which requests a full store rejects, and
 //! recovering without a restart or defragmentation (delete, compact, disarm the alarm).
 
-
 use crate::common;
 use crate::common::Server;
 use crate::common::http::b64;
