@@ -32,6 +32,21 @@ pub(crate) fn release_free_memory() {
     mi_collect(true);
 }
 
+static IS_TIGHT: AtomicBool = AtomicBool::new(false);
+
+/// Sets whether [`release_own_pages`] does anything.
+pub(crate) fn set_tight(is_tight: bool) {
+    IS_TIGHT.store(is_tight, Relaxed);
+}
+
+/// While memory is tight, gives up the calling thread's pages whose blocks other threads have freed.
+/// Only their owner can. It takes time, so a core otherwise keeps them for its next allocations.
+pub(crate) fn release_own_pages() {
+    if IS_TIGHT.load(Relaxed) {
+        release_idle_memory();
+    }
+}
+
 /// mimalloc puts blocks of about this range of sizes into pages of 4 MiB, with separate pages for
 /// each thread and size class. It returns a page to the kernel only when all its blocks are free. A
 /// member with 45 MiB of live blocks thus kept 95 MiB.

@@ -11,8 +11,9 @@ use cored_disk::data_dir::Identity;
 use cored_disk::disk_reserve::{DiskReserve, LogReserve};
 use cored_disk::logs::{self, CoreLog};
 use cored_disk::pacing::DiskPacer;
+use cored_engine::memory::MemoryPlan;
 use cored_engine::request::{Error, Request};
-use cored_engine::{CoreMessage, Engine, EngineSettings, Memory, Setup};
+use cored_engine::{CoreMessage, Engine, EngineSettings, Setup};
 use cored_frontend::{Incoming, Meters};
 use cored_metrics::{Facts, LimitUse, Process, StorageUse};
 use cored_net::runtime;
@@ -20,6 +21,7 @@ use cored_peer::{Links, LinksSetup};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::cluster::Members;
+use cored_store::mvcc::READ_BYTES_MAX;
 use cored_store::tenants::{self, Limit};
 use cored_store::types::CoreId;
 use cored_store::watch::HubConfig;
@@ -192,13 +194,20 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
         },
         priority: shared.config.leader_priority,
         auto_compaction: shared.config.auto_compaction,
-        limits: engine_limits(&memory),
+        limits: engine_limits(&shared.plan, shared.config.cores),
     }
 }
 
-fn engine_limits(memory: &Memory) -> cored_store::limits::Limits {
+/// The engine's limits apply to each core, so they are lowered to its part of the member's budgets.
+fn engine_limits(plan: &MemoryPlan, cores: u16) -> cored_store::limits::Limits {
     let mut limits = cored_store::limits::Limits::SERVER;
-    limits.log_backlog_bytes = limits.log_backlog_bytes.min(memory.versions_bytes_max as usize);
+    let backlog_bytes = plan.for_engine(false).versions_bytes_max / u64::from(cores);
+    limits.log_backlog_bytes = limits.log_backlog_bytes.min(backlog_bytes as usize);
+    let values_bytes = plan.responses / 2 / u64::from(cores);
+    limits.held_value_bytes = limits.held_value_bytes.min(values_bytes);
+    limits.turn_previous_bytes = limits.turn_previous_bytes.min(values_bytes as usize);
+    // Small and large operations take turns, so two reads must fit.
+    limits.value_reads = limits.value_reads.min((values_bytes / READ_BYTES_MAX) as usize).max(2);
     if cfg!(debug_assertions) {
         // A test can thus cause range moves by the rate of its requests, without filling a CPU.
         limits.one_core_busy_us = 10_000;

@@ -1,6 +1,6 @@
 //! The memory governor: a thread that measures what the process really uses. That has two uses:
 //!
-//! - The cache of values gets the memory that nothing else needs.
+//! - Caches get the memory that nothing else needs: that of values, and the allocator's.
 //! - The *backstop*: once only the plan's margin is left, the member is *short* of memory. It closes
 //!   its largest clients and slows down, and gives up the leadership if that lasts. The budgets of the
 //!   [plan](MemoryPlan) keep it from getting there, unless something leaks or a neighbour takes memory.
@@ -114,6 +114,11 @@ impl Sample {
         (self.cache_bytes + unused_bytes).saturating_sub(excess_bytes).max(self.plan.cache)
     }
 
+    /// Whether the cache has nothing left to give.
+    fn is_tight(&self) -> bool {
+        self.needed_bytes() > self.memory.limit_bytes / 100 * CACHE_SHRINKS_PERCENT
+    }
+
     fn free_bytes(&self) -> u64 {
         self.memory.limit_bytes - self.memory.used_bytes
     }
@@ -220,6 +225,7 @@ impl Governor {
                 let is_large = sample.memory.used_bytes >= HUGE_PAGES_BYTES;
                 huge_pages::set_affordable(is_large && sample.room_bytes() >= HUGE_PAGES_BYTES);
                 allocator::set_limit(sample.memory.limit_bytes);
+                allocator::set_tight(sample.is_tight());
                 self.reclaim(&consumers, sample);
                 if !self.size_cache(sample) {
                     let relief_interval =

@@ -281,6 +281,7 @@ impl<D: Disk> DriveLoop<D> {
         reserve.set_new_recovery_bytes(stats.recovery_bytes);
         self.disk_timeout.tick(engine, queue, now_ms);
         links.tick();
+        crate::allocator::release_own_pages();
         metrics.foreign_handshakes.set(links.foreign_handshakes());
         *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();
     }

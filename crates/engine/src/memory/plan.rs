@@ -9,10 +9,10 @@ const LIMIT_BYTES_MIN: u64 = 64 << 20;
 const WORKING_BYTES: u64 = 48 << 20;
 
 /// A busy core's executor, buffers and allocator pages, as measured.
-const CORE_BYTES: u64 = 3 << 19;
+const CORE_BYTES: u64 = 3 << 20;
 
 /// By default, the cores take at most this fraction (1/n) of the limit.
-const CORES_SHARE: u64 = 32;
+const CORES_SHARE: u64 = 16;
 
 /// The margin is this fraction (1/n) of the limit.
 const MARGIN_SHARE: u64 = 10;

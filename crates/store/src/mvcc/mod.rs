@@ -64,7 +64,7 @@ pub use known_counts::KeySetRevision;
 pub use layer::Layer;
 pub use stored_value::StoredValue;
 pub use value::{Place, Value};
-pub use value_reads::{HeldValues, MissingValues, ValueRead};
+pub use value_reads::{HeldValues, MissingValues, READ_BYTES_MAX, ValueRead};
 pub use version::{VersionId, VersionRef};
 
 use std::cell::Cell;

@@ -36,7 +36,7 @@ const MISSING_BYTES_MAX: usize = 4 << 20;
 /// Values share a disk read if at most `GAP_BYTES_MAX` lie between neighbors, and the read spans at
 /// most `READ_BYTES_MAX`, gaps included.
 const GAP_BYTES_MAX: u64 = 16 << 10;
-const READ_BYTES_MAX: u64 = 256 << 10;
+pub const READ_BYTES_MAX: u64 = 256 << 10;
 
 /// Values that an operation keeps in memory between attempts.
 #[derive(Debug, Default)]
