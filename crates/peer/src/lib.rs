@@ -134,6 +134,7 @@ pub fn start(
         listening: Arc::clone(&listening),
         list: Arc::clone(&list),
         peers: peers.clone(),
+        entries_bytes_max: outgoing::UNSENT_BYTES_MAX,
     };
     Ok((0..cores).map(setup).collect())
 }

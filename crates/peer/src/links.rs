@@ -41,6 +41,7 @@ pub struct LinksSetup {
     pub(super) listening: Arc<Acceptor>,
     pub(super) list: Arc<MemberList>,
     pub(super) peers: Vec<Peer>,
+    pub(super) entries_bytes_max: usize,
 }
 
 /// One core's connections. The default is for a member that never has peers.
@@ -72,8 +73,7 @@ impl Links {
     /// Must be called on the core's own thread. Connections are established in the background.
     pub fn new(setup: LinksSetup) -> Links {
         let mut links = Links::default();
-        let to =
-            setup.peers.iter().map(|peer| Link::new(peer, setup.core, links.version)).collect();
+        let to = setup.peers.iter().map(|peer| setup.link(peer, links.version)).collect();
         links.setup = Some(setup);
         links.to = to;
         links.has_had_peers = !links.to.is_empty();
@@ -344,7 +344,7 @@ impl Links {
         let Some(setup) = &mut self.setup else { return };
         match event {
             Event::Joined(peer) => {
-                self.to.push(Link::new(&peer, setup.core, self.version));
+                self.to.push(setup.link(&peer, self.version));
                 self.has_had_peers = true;
             }
             Event::Connected(member, number, connection) => {
@@ -418,6 +418,17 @@ fn rejected(member: u64, request: UnsentRequest) -> Input {
 }
 
 impl LinksSetup {
+    /// Lowers the bytes of log entries that may wait for each peer's socket.
+    pub fn limit_unsent(&mut self, bytes: usize) {
+        self.entries_bytes_max = self.entries_bytes_max.min(bytes);
+    }
+
+    fn link(&self, peer: &Peer, version: Release) -> Link {
+        let mut link = Link::new(peer, self.core, version);
+        link.data.entries_bytes_max = self.entries_bytes_max;
+        link
+    }
+
     /// Logs a new outgoing connection. All connections open and close together, so only core 0's
     /// data connection is logged.
     fn log_connected(&self, member: u64, number: u16) {

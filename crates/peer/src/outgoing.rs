@@ -52,8 +52,9 @@ const MESSAGE_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - FRAME_BYTES;
 /// this.
 pub(super) const RESPONSE_BYTES_MAX: usize = STUCK_BYTES_MAX / 3;
 
-/// With this much unsent, the peer is considered slow and is sent no more log entries.
-const UNSENT_BYTES_MAX: usize = 8 << 20;
+/// With this much unsent, the peer is considered slow and is sent no more log entries. A small member
+/// [lowers](Outgoing::entries_bytes_max) that.
+pub(super) const UNSENT_BYTES_MAX: usize = 8 << 20;
 
 /// With this much unsent, further requests to the peer are rejected. The API's memory budget keeps
 /// one core's in-flight requests below this, so a heavy writer alone cannot cause other clients'
@@ -75,6 +76,8 @@ pub(super) struct Outgoing {
     /// The connection's value of `Hello::core`.
     pub(super) number: u16,
     pub(super) version: Release,
+    /// A leader's entries are dropped while this much is unsent.
+    pub(super) entries_bytes_max: usize,
     counts: Arc<cored_metrics::Peer>,
     noticed: Arc<Sender<ConnectorEvent>>,
     socket: Option<Socket>,
@@ -125,6 +128,7 @@ impl Outgoing {
         Outgoing {
             number,
             version,
+            entries_bytes_max: UNSENT_BYTES_MAX,
             counts: Arc::clone(counts),
             noticed: peer.noticed.clone(),
             socket: None,
@@ -260,7 +264,7 @@ impl Outgoing {
         if !self.is_connected() {
             return self.wait(&message);
         }
-        if self.unsent_bytes() >= UNSENT_BYTES_MAX {
+        if self.unsent_bytes() >= self.entries_bytes_max {
             // Flush before dropping messages, since the socket may have room for this turn's
             // backlog. An error can be ignored: the flush at the end of the turn will fail too.
             let _ = self.flush();
@@ -268,7 +272,7 @@ impl Outgoing {
         let unsent_bytes_max = match &message {
             PeerMessage::Reply { .. } => usize::MAX,
             PeerMessage::SendEntries { .. } => UNSENT_BYTES_MAX,
-            PeerMessage::Raft(_, message) if !message.entries.is_empty() => UNSENT_BYTES_MAX,
+            PeerMessage::Raft(_, message) if !message.entries.is_empty() => self.entries_bytes_max,
             _ => REQUEST_BACKLOG_BYTES_MAX + self.largest_bytes,
         };
         match message {

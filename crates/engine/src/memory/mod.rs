@@ -66,11 +66,14 @@ impl Memory {
         }
     }
 
+    pub(crate) fn versions_budget_bytes(&self) -> u64 {
+        self.versions_bytes_max.saturating_mul(VERSIONS_PER_THRESHOLD)
+    }
+
     /// Whether the new versions exceed their budget, and also what the stored data leaves unused.
     pub(crate) fn overflows(&self, stored_bytes: u64, versions_bytes: u64) -> bool {
-        let budget_bytes = self.versions_bytes_max.saturating_mul(VERSIONS_PER_THRESHOLD);
         memory_to_start(stored_bytes.min(self.stored_bytes_max), versions_bytes)
-            > memory_to_start(self.stored_bytes_max, budget_bytes)
+            > memory_to_start(self.stored_bytes_max, self.versions_budget_bytes())
     }
 
     /// Whether the member could hardly start with any more data.

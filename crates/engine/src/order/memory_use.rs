@@ -14,7 +14,7 @@ pub(crate) struct MemoryState {
     pub spare_bytes: u64,
     pub is_full: bool,
     pub is_short: bool,
-    pub awaits_checkpoint: bool,
+    pub holds_deletions: bool,
     pub is_exhausted: bool,
 }
 
@@ -26,7 +26,7 @@ pub struct MemoryUse {
     spare_bytes: AtomicU64,
     is_full: AtomicBool,
     is_short: AtomicBool,
-    awaits_checkpoint: AtomicBool,
+    holds_deletions: AtomicBool,
     is_exhausted: AtomicBool,
     /// The lowest budget for stored data among the voters that get this member's entries.
     smallest_bytes_max: AtomicU64,
@@ -46,7 +46,7 @@ impl Default for MemoryUse {
             spare_bytes: u64::MAX.into(),
             is_full: false.into(),
             is_short: false.into(),
-            awaits_checkpoint: false.into(),
+            holds_deletions: false.into(),
             is_exhausted: false.into(),
             smallest_bytes_max: u64::MAX.into(),
             leased_bytes: 0.into(),
@@ -63,7 +63,7 @@ impl MemoryUse {
         self.spare_bytes.store(state.spare_bytes, Relaxed);
         self.is_full.store(state.is_full, Relaxed);
         self.is_short.store(state.is_short, Relaxed);
-        self.awaits_checkpoint.store(state.awaits_checkpoint, Relaxed);
+        self.holds_deletions.store(state.holds_deletions, Relaxed);
         self.is_exhausted.store(state.is_exhausted, Relaxed);
     }
 
@@ -89,8 +89,8 @@ impl MemoryUse {
     }
 
     /// Whether range deletions and revocations must wait until a checkpoint has freed memory.
-    pub(crate) fn awaits_checkpoint(&self) -> bool {
-        self.awaits_checkpoint.load(Relaxed)
+    pub(crate) fn holds_deletions(&self) -> bool {
+        self.holds_deletions.load(Relaxed)
     }
 
     /// Whether this member could hardly start with any more data.

@@ -351,7 +351,7 @@ impl TxnReads {
         while let Some((index, range)) = self.unlisted.pop_front() {
             let mut chunk = Chunk::default();
             let next = budget.list(store, &range, &mut |key| chunk.delete(key));
-            self.deletion_bytes += 2 * chunk.bytes().len() + chunk.count() * VERSION_BYTES;
+            self.deletion_bytes += 3 * chunk.bytes().len() + chunk.count() * VERSION_BYTES;
             if chunk.count() > 0 {
                 self.reads[index].listed.get_or_insert_default().push(chunk);
             }
@@ -366,8 +366,8 @@ impl TxnReads {
         self.paused.is_some() || !self.unlisted.is_empty()
     }
 
-    /// The memory that it takes to delete the keys listed so far: two copies of their tombstones,
-    /// and one version each.
+    /// The memory that it takes to delete the keys listed so far: their tombstones, a copy of those in
+    /// the log, and one version each with its key.
     pub fn deletion_bytes(&self) -> usize {
         self.deletion_bytes
     }

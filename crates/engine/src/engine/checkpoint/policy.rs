@@ -231,8 +231,14 @@ impl Policy {
         None
     }
 
-    /// Whether writes and range deletions must wait for the checkpoint. They do not wait for one that
-    /// has failed: the disk may be full, and deleting is the way to free it.
+    /// Whether range deletions must wait for the checkpoint. They borrow what the stored data leaves
+    /// unused, so the new versions must not. They do not wait for a checkpoint that has failed: the disk
+    /// may be full, and deleting is the way to free it.
+    pub fn holds_deletions(&self) -> bool {
+        !self.has_failed && self.pending_memory_bytes() > self.memory.versions_budget_bytes()
+    }
+
+    /// Whether all writes must wait for the checkpoint.
     pub fn awaits_checkpoint(&self) -> bool {
         !self.has_failed && self.overflows()
     }

@@ -30,7 +30,7 @@ impl Throttle {
             spare_bytes: memory::spare_bytes(policy.memory.stored_bytes_max, stored_bytes),
             is_full: policy.full_memory().is_some(),
             is_short: policy.memory.is_short,
-            awaits_checkpoint: policy.awaits_checkpoint(),
+            holds_deletions: policy.holds_deletions(),
             is_exhausted: policy.is_exhausted(),
         });
 

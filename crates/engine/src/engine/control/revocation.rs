@@ -214,7 +214,7 @@ impl LeaseRevocations {
             }
         }
         self.is_under_way =
-            !self.waiting.is_empty() && !core.order.usage().memory.awaits_checkpoint();
+            !self.waiting.is_empty() && !core.order.usage().memory.holds_deletions();
         self.is_under_way
     }
 

@@ -314,7 +314,7 @@ impl CrossShardTransactions {
 fn can_delete(core: &Core) -> bool {
     let memory = &core.order.usage().memory;
     let has_room = memory.deleting_bytes() <= memory.deletion_bytes_max() / 2;
-    has_room && (!memory.awaits_checkpoint() || core.is_stopping())
+    has_room && (!memory.holds_deletions() || core.is_stopping())
 }
 
 /// Splits a footprint (the key ranges and leases that a transaction may touch) into non-overlapping

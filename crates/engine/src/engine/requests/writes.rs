@@ -88,7 +88,7 @@ impl Core {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
         }
         let awaits_memory =
-            self.order.usage().memory.awaits_checkpoint() && has_range_delete(&request);
+            self.order.usage().memory.holds_deletions() && has_range_delete(&request);
         if awaits_memory || self.lanes[index].shard.has_large_delete(&request) {
             self.turn.meter.spend(self.lanes[index].shard.take_work_keys(), 0);
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
