@@ -176,14 +176,9 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let uploads = checkpoints.sender(Arc::clone(&order));
     let governor = Governor::new(&checkpoints.settings().cache, &config);
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
-    let restart = reseeder(&events);
-    let (source, requests) = standby::startup::start(
-        &config,
-        data_dir.identity(),
-        Arc::clone(&peer_tls),
-        &plan,
-        restart,
-    )?;
+    let identity = data_dir.identity();
+    let (source, requests) =
+        standby::startup::start(&config, identity, &peer_tls, &plan, reseeder(&events))?;
     let limits = front_limits(&config, &plan, &machine, &peer_listeners, &members);
     let shared = Arc::new(Shared {
         has_initial_corrupt_check: has_initial_corrupt_check(&config, &members),
@@ -196,7 +191,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
         shutdown: Shutdown::new(config.cores, ring(bell())),
         barrier: Arc::new(Barrier::new(config.cores)),
         metrics: (0..config.cores).map(|_| Arc::default()).collect(),
-        identity: data_dir.identity().clone(),
+        identity: identity.clone(),
         archive: Arc::default(),
         logins: Arc::new(Logins::new(limits.all_streams_max)),
         limits,

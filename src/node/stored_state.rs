@@ -141,10 +141,12 @@ fn open_checkpoints(
     settings: &ValueSettings,
 ) -> Result<Checkpoints, cored_disk::Error> {
     // `open` reports what is wrong with the directory.
-    if let Ok(index_bytes) = sizing::stored_index_bytes(data_dir) {
+    let fs = Arc::new(OsFileSystem);
+    let stored = Checkpoints::stored_index_bytes(fs.clone(), data_dir.path(), data_dir.identity());
+    if let Ok(index_bytes) = stored {
         sizing::require_to_start(index_bytes)?;
     }
-    Checkpoints::open(Arc::new(OsFileSystem), data_dir.path(), data_dir.identity(), settings)
+    Checkpoints::open(fs, data_dir.path(), data_dir.identity(), settings)
 }
 
 /// Replaces a checkpoint whose index is corrupt by a peer's. Returns false if there are no peers.

@@ -71,7 +71,7 @@ pub(crate) fn needs_checkpoint(config: &Config, has_data: bool) -> bool {
 pub(crate) fn start(
     config: &Config,
     &Identity { cluster, directory_id, .. }: &Identity,
-    peer_tls: Arc<Tls>,
+    peer_tls: &Arc<Tls>,
     plan: &MemoryPlan,
     restart: impl Fn() + Send + Sync + 'static,
 ) -> Result<(Option<Arc<Source>>, Option<EngineRequests>), Failure> {
@@ -97,7 +97,7 @@ pub(crate) fn start(
         source: source.clone(),
         cluster,
         directory_id,
-        peer_tls,
+        peer_tls: Arc::clone(peer_tls),
         restart: Box::new(restart),
     };
     let responses_bytes = plan.responses as usize;

@@ -48,7 +48,7 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
     (
         "crates/engine/src/",
         "crate::",
-        "lane timeouts order request route checkpoint_format control_state shard replay engine codec",
+        "lane timeouts memory order request route checkpoint_format control_state shard replay engine codec",
     ),
     (
         "crates/engine/src/engine/",

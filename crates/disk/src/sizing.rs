@@ -1,14 +1,9 @@
 //! Checks whether a checkpoint's index fits in the memory of this process, before it is loaded.
 
-use std::sync::Arc;
-
 use cored_engine::memory::{MemoryPlan, memory_to_start};
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, ValueSettings};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents};
 
 use crate::Error;
-use crate::checkpoints::Checkpoints;
-use crate::data_dir::DataDirectory;
-use crate::file_system::OsFileSystem;
 
 /// An old version takes up to this much less in memory than in its block on disk. It takes least if
 /// its key is always written with the same value.
@@ -21,15 +16,6 @@ pub fn index_bytes(contents: &Contents) -> u64 {
         u64::from(block.len).saturating_sub(old_versions * PACKING_SAVES_BYTES)
     };
     contents.blocks.iter().map(packed_bytes).sum()
-}
-
-/// The same for the latest checkpoint of a directory. Reads only its manifest.
-pub fn stored_index_bytes(data_dir: &DataDirectory) -> Result<u64, Error> {
-    let fs = Arc::new(OsFileSystem);
-    let settings = ValueSettings::default();
-    let checkpoints = Checkpoints::empty(fs, data_dir.path(), data_dir.identity(), &settings)?;
-    let manifest = checkpoints.latest_manifest()?;
-    Ok(manifest.map_or(0, |it| index_bytes(&it.contents)))
 }
 
 /// The least memory with which a member is not full.

@@ -155,8 +155,8 @@ pub(crate) type Ticket = Option<OwnedSemaphorePermit>;
 /// Spare memory, released on drop.
 #[derive(Debug)]
 struct Spare {
-    _of_owner: OwnedSemaphorePermit,
-    _of_member: OwnedSemaphorePermit,
+    _owner_part: OwnedSemaphorePermit,
+    _member_part: OwnedSemaphorePermit,
 }
 
 impl MemberShares {
@@ -337,9 +337,9 @@ impl Share {
         let take = async |spare: Arc<Semaphore>| {
             spare.acquire_many_owned(bytes as u32).await.expect("it is never closed")
         };
-        let of_owner = take(Arc::clone(&self.owner().totals.spare)).await;
-        let of_member = take(Arc::clone(&self.shares.member.spare)).await;
-        Spare { _of_owner: of_owner, _of_member: of_member }
+        let owner_part = take(Arc::clone(&self.owner().totals.spare)).await;
+        let member_part = take(Arc::clone(&self.shares.member.spare)).await;
+        Spare { _owner_part: owner_part, _member_part: member_part }
     }
 
     /// The part of the owner's window that `work` takes, or `None` if no window applies.

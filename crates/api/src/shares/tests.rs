@@ -41,7 +41,7 @@ fn a_user_leaves_a_quarter_however_many_connections_and_addresses_it_has() {
     };
     let charges: Vec<_> = (1..50).map(of_user).collect();
     assert_eq!((charges[0].amount(), shares.pools.requests.held()), (667, 751));
-    assert_eq!(fill(&from(&shares, 1)).amount(), 166, "the address holds nothing");
+    assert_eq!(fill(&from(&shares, 1)).amount(), 167, "the address holds nothing");
 }
 
 #[test]

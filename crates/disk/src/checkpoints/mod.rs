@@ -32,6 +32,7 @@ use cored_wal::disk::is_full;
 use super::data_dir::identity::{self, Identity};
 use super::file_system::{Access, File, FileSystem};
 use crate::Error;
+use crate::sizing;
 
 pub mod latest;
 mod parts;
@@ -550,6 +551,18 @@ impl Checkpoints {
 
     fn name(&self, number: u64, kind: &str) -> PathBuf {
         named(&self.path, number, kind)
+    }
+
+    /// [Estimates](sizing::index_bytes) the index of the latest checkpoint of a member's directory.
+    /// Reads only its manifest.
+    pub fn stored_index_bytes(
+        fs: Arc<dyn FileSystem>,
+        path: &Path,
+        identity: &Identity,
+    ) -> Result<u64, Error> {
+        let checkpoints = Checkpoints::empty(fs, path, identity, &ValueSettings::default())?;
+        let manifest = checkpoints.latest_manifest()?;
+        Ok(manifest.map_or(0, |it| sizing::index_bytes(&it.contents)))
     }
 }
 

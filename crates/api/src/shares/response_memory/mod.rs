@@ -9,6 +9,8 @@
 //! slowly is disconnected, and sooner if it keeps other connections waiting for memory; see
 //! [`Account::begin_round`].
 
+mod in_flight;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -24,6 +26,7 @@ use cored_store::txn::Allowance;
 use futures_channel::oneshot;
 use futures_lite::future;
 
+use self::in_flight::InFlight;
 use crate::shares::request_memory::{PartialRequest, Requests, UNCHARGED_BYTES};
 use crate::shares::{Charge, Owner, Share, Shares, Spare, Ticket};
 use crate::status::Status;
@@ -107,20 +110,6 @@ struct Holder {
     round: Cell<u32>,
     /// In-flight responses, indexed by the number of rounds since they last made progress.
     sending: RefCell<VecDeque<InFlight>>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct InFlight {
-    responses: usize,
-    backups: usize,
-}
-
-impl InFlight {
-    const NOTHING: InFlight = InFlight { responses: 0, backups: 0 };
-
-    fn of(&mut self, held: &Reservation) -> &mut usize {
-        if held.may_stall { &mut self.backups } else { &mut self.responses }
-    }
 }
 
 struct Waiter {
@@ -615,9 +604,9 @@ impl Reservation {
         if before != round {
             let mut sending = client.sending.borrow_mut();
             if before > 0 {
-                *sending[(round - before) as usize].of(self) -= 1;
+                *sending[(round - before) as usize].of(self.may_stall) -= 1;
             }
-            *sending[0].of(self) += 1;
+            *sending[0].of(self.may_stall) += 1;
         }
     }
 }
@@ -630,7 +619,7 @@ impl Drop for Reservation {
             && round > 0
         {
             let age = client.round.get() - round;
-            *client.sending.borrow_mut()[age as usize].of(self) -= 1;
+            *client.sending.borrow_mut()[age as usize].of(self.may_stall) -= 1;
         }
     }
 }

@@ -39,10 +39,10 @@ fn poll(pending: &mut PendingReservation) -> Option<Reservation> {
 fn nobody_holds_more_than_twice_what_is_left_for_others() {
     let memory = TestMemory::new(100, LONG);
     let (one, other) = (memory.account(), memory.account());
-    let mut first: Vec<Reservation> = (0..5).map(|_| must_reserve(&one, 10)).collect();
+    let mut first: Vec<Reservation> = (0..6).map(|_| must_reserve(&one, 10)).collect();
     let mut more = must_wait(&one, 10);
     let _theirs = must_reserve(&other, 25);
-    // One of the five is released, but another connection now holds memory too.
+    // One of the six is released, but another connection now holds memory too.
     drop(first.pop());
     assert!(poll(&mut more).is_none());
     first.truncate(3);
@@ -215,7 +215,7 @@ fn a_slow_client_times_out_sooner_while_it_blocks_others() {
     let memory = TestMemory::new(100, Duration::ZERO);
     let (slow, other) = (memory.account(), memory.account());
     let held = must_send(&slow, 55);
-    let more = must_wait(&slow, 10);
+    let more = must_wait(&slow, 20);
     assert!(!slow.begin_round() && !slow.begin_round(), "it only blocks itself");
     let waits = must_wait(&other, 50);
     assert!(slow.begin_round());
@@ -233,7 +233,7 @@ fn a_waiter_with_a_large_reservation_does_not_evict_a_slow_client() {
     let memory = TestMemory::new(1000, Duration::ZERO);
     let (slow, large, small) = (memory.account(), memory.account(), memory.account());
     let _held = [must_send(&slow, 400), must_send(&large, 200)];
-    let _waits = must_wait(&large, 150);
+    let _waits = must_wait(&large, 300);
     assert!((0..=ROUNDS_MAX).all(|_| !slow.begin_round()), "it waits for its own client");
     let _waits = must_wait(&small, 401);
     assert!(slow.begin_round());

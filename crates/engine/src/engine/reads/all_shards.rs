@@ -91,12 +91,15 @@ struct ShardsRead {
     is_too_large: bool,
 }
 
+/// A list up to this size needs no loan, so a running deletion cannot make it fail.
+const GUARANTEED_BYTES: usize = 2 << 20;
+
 /// Whether the member has the memory to list `keys`, and then to encode and send them.
 pub fn can_list<'a>(core: &Core, keys: impl Iterator<Item = &'a [u8]>) -> bool {
     // Estimate the memory of each key as its length plus the overhead of two `Bytes` handles.
     let bytes: usize = keys.map(|key| key.len() + 2 * size_of::<Bytes>()).sum();
     // The response is a second copy, and its JSON a third.
-    3 * bytes as u64 <= core.order.usage().memory.spare_bytes()
+    bytes <= GUARANTEED_BYTES || 3 * bytes as u64 <= core.order.usage().memory.spare_bytes()
 }
 
 /// This core's compaction revision and range map version. A digest restarts if either changes.
