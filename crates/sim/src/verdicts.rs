@@ -45,6 +45,8 @@ impl Window<'_> {
                 self.points.iter().any(|it| self.has_lease_limit(&it.control))
                     && self.points.iter().any(|it| it.control.owners.len() >= OWNED_LEASES_MAX)
             }
+            // The memory decides what a deletion may have. The world checks that it has been full.
+            Err(Error::Rejected(TxnError::RecordTooLarge)) => true,
             Err(error @ (Error::Rejected(_) | Error::Auth(_) | Error::LeaseExists)) => {
                 self.any_state(|control, at| self.errors(control, at).contains(&Some(*error)))
             }
