@@ -171,6 +171,11 @@ impl Sizes {
         self.cores_min + random.below(u64::from(self.cores_max - self.cores_min) + 1) as u16
     }
 
+    /// Whether the watchers can use up the member's memory for responses.
+    pub(super) fn limits_watch_responses(self) -> bool {
+        self.hub.responses_bytes_max < HubConfig::default().responses_bytes_max
+    }
+
     /// Whether the clients can fill a lane, which then rejects their writes.
     pub(super) fn limits_in_flight_records(self) -> bool {
         self.limits.in_flight_bytes < Limits::SERVER.in_flight_bytes

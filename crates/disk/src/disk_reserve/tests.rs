@@ -56,7 +56,7 @@ fn a_reserve_is_sized_from_the_flags() {
 
 #[test]
 fn keys_that_no_checkpoint_has_yet_can_fill_the_disk() {
-    let space = Some(Space { size: 1 << 30, free: 200 << 20 });
+    let space = Some(Space { size: 1 << 30, free: 200 << 20, reserved: 0 });
     let directory = PathBuf::new();
     let (reserve, reserve_thread) = DiskReserve::of(vec![Reserve {
         directory,

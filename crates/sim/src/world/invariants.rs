@@ -351,7 +351,9 @@ impl World {
     /// If none of a member's cores has work, gives one an extra turn at the same time. That turn must
     /// have nothing for a client. Otherwise a wake-up was lost, which the next tick would hide.
     pub(super) fn check_wake_ups(&mut self, member: usize) -> Result<(), Violation> {
-        let Member { cores, release, .. } = &mut self.members[member];
+        let Member { cores, release, sizes, .. } = &mut self.members[member];
+        // A watcher that waits for memory on another core continues at its next tick.
+        let shares_memory = cores.len() > 1 && sizes.limits_watch_responses();
         let sleeps =
             |it: &Core| it.phase == Phase::Resting && !it.wants_turn() && !it.is_at_barrier();
         if !cores.iter().all(sleeps) {
@@ -364,11 +366,12 @@ impl World {
             return Ok(());
         }
         let Core { who, engine, fx, phase, .. } = &mut cores[at];
+        let may_await_memory = shares_memory && engine.watch_counts().slow > 0;
         engine.begin();
         // The engine's time never goes backward.
         release.run(|| engine.flush(0, fx));
         *phase = Phase::Stepped;
-        if fx.replies.is_empty() && fx.watch.is_empty() {
+        if fx.replies.is_empty() && (fx.watch.is_empty() || may_await_memory) {
             return Ok(());
         }
         let replies = &fx.replies;
