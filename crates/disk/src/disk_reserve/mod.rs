@@ -318,7 +318,8 @@ impl Reserve {
 
     fn read_space(&self) -> io::Result<Space> {
         let found = space(existing(&self.directory))?;
-        Ok(Space { free: found.free.saturating_add(self.file_bytes()), ..found })
+        let reserved = self.file_bytes();
+        Ok(Space { free: found.free.saturating_add(reserved), reserved, ..found })
     }
 
     fn path(&self) -> PathBuf {
@@ -367,9 +368,13 @@ fn space(path: &Path) -> io::Result<Space> {
     let found = rustix::fs::statvfs(path)?;
     if found.f_blocks == 0 {
         // This file system does not report its size.
-        return Ok(Space { size: 0, free: u64::MAX });
+        return Ok(Space { size: 0, free: u64::MAX, reserved: 0 });
     }
-    Ok(Space { size: found.f_blocks * found.f_frsize, free: found.f_bavail * found.f_frsize })
+    Ok(Space {
+        size: found.f_blocks * found.f_frsize,
+        free: found.f_bavail * found.f_frsize,
+        reserved: 0,
+    })
 }
 
 /// The nearest existing ancestor of `path`, including itself.

@@ -12,6 +12,8 @@ pub(super) struct Space {
     pub size: u64,
     /// What non-root users can still write, plus the reserve's file.
     pub free: u64,
+    /// The size of that file.
+    pub reserved: u64,
 }
 
 impl Space {
@@ -36,7 +38,10 @@ impl Space {
         if was_full {
             return !self.has_room_for(reserve_bytes) && self.free < self.size / 2;
         }
+        // The reserve is only released once the disk is full, so something must be left beside it.
+        let beside_bytes = self.free - self.reserved;
         self.free < self.segment_bytes()
+            || beside_bytes < self.segment_bytes().min(RESERVE_BYTES_MIN)
     }
 
     /// Whether a reserve would leave room for the logs' next segments.
@@ -61,25 +66,39 @@ mod tests {
 
     #[test]
     fn a_reserve_fits_its_file_system() {
-        let reserve_mib =
-            |size_mib| Space { size: size_mib * MIB, free: 0 }.reserve_bytes(300 * MIB) / MIB;
+        let reserve_mib = |size_mib| {
+            Space { size: size_mib * MIB, free: 0, reserved: 0 }.reserve_bytes(300 * MIB) / MIB
+        };
         assert_eq!([32, 128, 512, 1024, 8192].map(reserve_mib), [16, 32, 64, 128, 300]);
     }
 
     #[test]
     fn a_full_disk_stays_full_until_the_reserve_fits_again() {
         let is_full = |was_full, free_mib| {
-            Space { size: 1024 * MIB, free: free_mib * MIB }.is_full(was_full, 128 * MIB, 0)
+            Space { size: 1024 * MIB, free: free_mib * MIB, reserved: 0 }.is_full(
+                was_full,
+                128 * MIB,
+                0,
+            )
         };
         assert_eq!([63, 64].map(|free_mib| is_full(false, free_mib)), [true, false]);
         assert_eq!([191, 192].map(|free_mib| is_full(true, free_mib)), [true, false]);
-        let tiny = Space { size: 16 * MIB, free: 8 * MIB };
+        let tiny = Space { size: 16 * MIB, free: 8 * MIB, reserved: 0 };
         assert!(!tiny.is_full(true, RESERVE_BYTES_MIN, 0));
     }
 
     #[test]
+    fn a_disk_that_has_only_its_reserve_is_full() {
+        let is_full = |free_mib: u64| {
+            let space = Space { size: 1024 * MIB, free: free_mib * MIB, reserved: 128 * MIB };
+            space.is_full(false, 128 * MIB, 0)
+        };
+        assert_eq!([143, 144].map(is_full), [true, false]);
+    }
+
+    #[test]
     fn a_disk_needs_room_to_delete_all_keys() {
-        let space = Space { size: 1024 * MIB, free: 328 * MIB };
+        let space = Space { size: 1024 * MIB, free: 328 * MIB, reserved: 0 };
         assert_eq!([200, 201].map(|mib| space.is_full(false, 128 * MIB, mib * MIB)), [false, true]);
     }
 }
