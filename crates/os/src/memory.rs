@@ -88,7 +88,7 @@ impl MemoryMeter {
 
     fn lowest_limit_bytes(&self, read: Read<'_>) -> u64 {
         let limit_bytes =
-            |(path, version): &(PathBuf, _)| self.group_limit_bytes(path, *version, read);
+            |(path, version): &(PathBuf, &Version)| self.group_limit_bytes(path, version, read);
         self.groups.iter().filter_map(limit_bytes).min().unwrap_or(self.machine_bytes)
     }
 
