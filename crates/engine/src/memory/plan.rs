@@ -19,7 +19,7 @@ const MARGIN_SHARE: u64 = 10;
 
 /// Requests, responses and events get at most this much for each core, and for the member. More in
 /// flight would only make the queues for the disk and the peers longer.
-const IN_FLIGHT_BYTES_PER_CORE: u64 = 64 << 20;
+const IN_FLIGHT_BYTES_PER_CORE: u64 = 96 << 20;
 const IN_FLIGHT_BYTES_MAX: u64 = 512 << 20;
 
 /// The log entries in memory take up to this many times the threshold for a checkpoint.
