@@ -20,6 +20,7 @@ const EXCEPTIONS: &[(Category, &str, &str)] = &[
 /// Probes that are reached in fewer than one of 500 seeds. Only a long batch shows them.
 const RARE_PROBES: &[&str] = &[
     "a compaction overtakes a current read",
+    "a new leader has a longer but older log",
     "a new leader holds a reply of its predecessor",
     "an offer of a checkpoint is outdated",
     "fetched entries overwrite the log of a new leader",
