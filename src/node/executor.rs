@@ -47,7 +47,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// catch up from history.
 const WATCH_WAITING_BYTES_MAX: usize = 4 << 20;
 
-/// Approximate size of one read from the history for a watcher.
+/// Approximate size of one read from the history for a watcher, unless the member is small.
 const WATCH_HISTORY_BYTES: usize = 1 << 20;
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -191,7 +191,8 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
             waiting_bytes_max: WATCH_WAITING_BYTES_MAX,
             responses_bytes_max: shared.plan.events as usize,
             watchers_max: (shared.plan.watchers >> 10) as usize,
-            history_bytes: WATCH_HISTORY_BYTES,
+            // Several reads must fit in the eighth of the budget that is kept for new clients.
+            history_bytes: WATCH_HISTORY_BYTES.min(shared.plan.events as usize / 32),
         },
         priority: shared.config.leader_priority,
         auto_compaction: shared.config.auto_compaction,

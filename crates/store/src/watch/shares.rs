@@ -3,8 +3,11 @@
 //! streams, and its *unread* bytes are the responses that it has not received yet.
 //!
 //! A client that does not read delays only its own watchers. Watchers that need to read history
-//! wait in a queue here until their client is within its share.
+//! wait in a queue here until their client is within its share. The size of a read is known only
+//! afterwards. One that exceeds the share *borrows* the member's spare memory, and so leaves the
+//! budget to the other clients.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -17,12 +20,41 @@ use crate::types::KeyRange;
 /// never wait for other clients.
 const SMALL_PARTS: usize = 1 << 13;
 
+/// A revision of up to this size is delivered however little memory is spare.
+const GUARANTEED_BYTES: usize = 2 << 20;
+
+/// The memory that the response to a history read needs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Demand {
+    /// What earlier reads of the same revision have added to it.
+    pub assembled_bytes: usize,
+    pub read_bytes: usize,
+    /// For a copy while it is sent.
+    pub copy_bytes: usize,
+}
+
+/// Where a [`Demand`] is met from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Funding {
+    /// The client's share of the budget.
+    Share,
+    /// The member's spare memory.
+    Spare,
+    /// Nowhere yet, because other responses have borrowed that.
+    Later,
+    /// It would not fit even alone.
+    Never,
+}
+
 /// What the hubs of a member share.
 #[derive(Debug)]
 pub struct WatchBudgets {
     pub(super) memory: ResponseMemory,
     unread_bytes: Budget,
+    /// Only counts, because the spare memory varies.
+    borrowed_bytes: Budget,
     watchers: Budget,
+    cores: usize,
 }
 
 impl WatchBudgets {
@@ -31,7 +63,9 @@ impl WatchBudgets {
         WatchBudgets {
             memory: ResponseMemory::default(),
             unread_bytes: Budget::new(responses_bytes_max, cores),
+            borrowed_bytes: Budget::new(0, cores),
             watchers: Budget::new(watchers_max, cores),
+            cores,
         }
     }
 }
@@ -40,6 +74,10 @@ impl WatchBudgets {
 pub(super) struct ClientAccount {
     id: ClientId,
     unread_bytes: Account,
+    /// Further unread bytes, beyond the share. The client gets no more events while it has any.
+    borrowed_bytes: Account,
+    /// Of a read that was discarded for lack of memory. The client's next one waits until it can be met.
+    pub awaited: Cell<Option<Demand>>,
     /// Each watcher counts by its [`weight`].
     watchers: Account,
 }
@@ -61,7 +99,23 @@ impl ClientAccount {
     }
 
     pub(super) fn remove(&self, bytes: usize) {
+        let repaid_bytes = bytes.min(self.borrowed_bytes.held());
+        if repaid_bytes > 0 {
+            self.borrowed_bytes.change(repaid_bytes, 0);
+        }
+        self.unread_bytes.change(bytes - repaid_bytes, 0);
+    }
+
+    /// The unread bytes that count toward the share.
+    pub(super) fn charged_bytes(&self) -> usize {
+        self.unread_bytes.held()
+    }
+
+    /// Counts the unread bytes beyond the first `charged_bytes` as borrowed.
+    pub(super) fn borrow_beyond(&self, charged_bytes: usize) {
+        let bytes = self.charged_bytes() - charged_bytes;
         self.unread_bytes.change(bytes, 0);
+        self.borrowed_bytes.change(0, bytes);
     }
 
     /// Accounts for a new watcher. Returns false if that would exceed the client's share.
@@ -87,7 +141,11 @@ pub(super) struct Shares {
     memory: ResponseMemory,
     /// Counts each response once per client, until that client has received it.
     unread_bytes: Pool,
+    borrowed_bytes: Pool,
+    /// What the member can lend.
+    pub spare_bytes: usize,
     watchers: Pool,
+    cores: usize,
     clients: BTreeMap<u64, Rc<ClientAccount>>,
     waiting: RoundRobin,
 }
@@ -97,7 +155,10 @@ impl Shares {
         Shares {
             memory: budgets.memory.clone(),
             unread_bytes: Pool::new(&budgets.unread_bytes),
+            borrowed_bytes: Pool::new(&budgets.borrowed_bytes),
             watchers: Pool::new(&budgets.watchers),
+            cores: budgets.cores,
+            spare_bytes: usize::MAX,
             ..Shares::default()
         }
     }
@@ -110,9 +171,13 @@ impl Shares {
     /// Returns the client's account for a new stream.
     pub(super) fn open(&mut self, client: u64, owner: u64) -> Rc<ClientAccount> {
         let account = self.clients.entry(client).or_insert_with(|| {
-            let unread_bytes = self.unread_bytes.account(owner);
-            let watchers = self.watchers.account(owner);
-            Rc::new(ClientAccount { id: ClientId { owner, client }, unread_bytes, watchers })
+            Rc::new(ClientAccount {
+                id: ClientId { owner, client },
+                unread_bytes: self.unread_bytes.account(owner),
+                borrowed_bytes: self.borrowed_bytes.account(owner),
+                awaited: Cell::new(None),
+                watchers: self.watchers.account(owner),
+            })
         });
         Rc::clone(account)
     }
@@ -125,13 +190,57 @@ impl Shares {
         }
     }
 
-    /// Whether a client's unread bytes may grow by `more`. Always true while no memory is in use,
-    /// so that even a response larger than the client's share is eventually sent.
+    /// Whether `more` unread bytes are within a client's share.
     #[inline]
     pub(super) fn has_room(&self, account: &ClientAccount, more: usize) -> bool {
         let size = self.unread_bytes.size();
         let needs = account.unread_bytes.needs_to_proceed(more, 0, size / SMALL_PARTS);
-        needs <= size.saturating_sub(self.used()) || self.used() == 0
+        account.borrowed_bytes.held() == 0 && (needs == 0 || needs + self.used() <= size)
+    }
+
+    /// Whether a client may start a read of about `more` bytes. In an unused budget, any size may.
+    fn may_read(&self, account: &ClientAccount, more: usize) -> bool {
+        if let Some(demand) = account.awaited.get()
+            && self.funding_beside(account, demand, self.memory.used()) == Funding::Later
+        {
+            return false;
+        }
+        self.has_room(account, more) || (self.used() == 0 && account.borrowed_bytes.held() == 0)
+    }
+
+    /// For a response that is being built.
+    pub(super) fn funding(&self, account: &ClientAccount, demand: Demand) -> Funding {
+        self.funding_beside(account, demand, self.memory.used() - demand.assembled_bytes)
+    }
+
+    /// Responses may borrow half of the spare memory together, and a single one all of it. An owner that
+    /// has borrowed already leaves most of that half to others.
+    fn funding_beside(
+        &self,
+        account: &ClientAccount,
+        demand: Demand,
+        other_bytes: usize,
+    ) -> Funding {
+        let Demand { assembled_bytes, read_bytes, copy_bytes } = demand;
+        let budget_bytes = self.unread_bytes.size();
+        let bytes = assembled_bytes + read_bytes;
+        // The shares do not count assemblies, of which each core can have one.
+        let is_small = assembled_bytes <= budget_bytes / self.cores;
+        if bytes == 0 || (is_small && self.has_room(account, bytes)) {
+            return Funding::Share;
+        }
+        let borrowed_bytes = (other_bytes + bytes).saturating_sub(budget_bytes);
+        let fits = borrowed_bytes + copy_bytes <= self.spare_bytes;
+        let has_borrowed = account.borrowed_bytes.held_by_owner() > 0;
+        if fits && borrowed_bytes <= self.spare_bytes / if has_borrowed { 8 } else { 2 } {
+            Funding::Spare
+        } else if has_borrowed || other_bytes > budget_bytes {
+            Funding::Later
+        } else if fits || assembled_bytes <= GUARANTEED_BYTES {
+            Funding::Spare
+        } else {
+            Funding::Never
+        }
     }
 
     /// The memory that counts as used: the smaller of the allocated bytes and the unread bytes,
@@ -139,7 +248,7 @@ impl Shares {
     /// allocated bytes include responses that no longer count as unread but are still in a
     /// connection's buffers, and other clients must not wait because of those.
     fn used(&self) -> usize {
-        self.memory.used().min(self.unread_bytes.held())
+        self.memory.used().saturating_sub(self.borrowed_bytes.held()).min(self.unread_bytes.held())
     }
 
     /// Queues a watcher until its client has room.
@@ -161,18 +270,16 @@ impl Shares {
     }
 
     /// Dequeues the next watcher that may start a history read of `more` bytes. Its client must
-    /// have room for them, or have disconnected. The pool as a whole must also have room for this
-    /// read and for the `reads` in flight, each counted as `more` bytes. If no memory is in use and
-    /// no read is in flight, a read of any size may start.
+    /// have room for them, or have disconnected. Each core may have an equal part of the free
+    /// memory in flight, and at least one read. `reads` are in flight, each counted as `more` bytes.
     pub(super) fn next(&mut self, more: usize, reads: usize) -> Option<u64> {
-        let used = self.used() + reads * more;
-        if used > 0 && used + more > self.unread_bytes.size() {
+        if reads > 0 && self.used() + (reads + 1) * more * self.cores > self.unread_bytes.size() {
             return None;
         }
         // The queue is moved out so that the predicate can borrow `self`.
         let mut waiting = std::mem::take(&mut self.waiting);
         let next = waiting.next(|client| match self.clients.get(&client) {
-            Some(account) => self.has_room(account, more),
+            Some(account) => self.may_read(account, more),
             None => true,
         });
         self.waiting = waiting;

@@ -11,11 +11,9 @@ use cored_proto::sizes;
 
 use super::{Action, Hub, send};
 use crate::watch::response::LargeResponse;
+use crate::watch::shares::{Demand, Funding};
 use crate::watch::watcher::Phase;
 use crate::watch::{Event, StreamError, WatcherId};
-
-/// A revision of up to this size is delivered however little memory is free.
-const GUARANTEED_BYTES: usize = 2 << 20;
 
 /// A partially encoded revision. Its watcher always has a read in flight.
 #[derive(Debug)]
@@ -23,6 +21,14 @@ pub(super) struct Assembly {
     /// The number of the watcher for which the revision is assembled.
     number: u64,
     response: LargeResponse,
+}
+
+impl Assembly {
+    /// It must leave room for a copy of its message in JSON, which is a third larger.
+    pub(super) fn demand(&self) -> Demand {
+        let copy_bytes = self.response.message_bytes() / 3 * 4;
+        Demand { assembled_bytes: self.response.bytes, read_bytes: 0, copy_bytes }
+    }
 }
 
 impl Hub {
@@ -45,7 +51,7 @@ impl Hub {
     ) {
         if self.assembly.is_some() {
             self.watchers.get_mut(index).phase = Phase::Queued;
-            let client = self.streams[&self.watchers.get(index).stream].account.id();
+            let client = self.account_of(index).id();
             let number = self.watchers.renumber(index);
             self.awaiting_assembly.push(client, number);
             return;
@@ -66,22 +72,13 @@ impl Hub {
                 return self.unreadable(watcher, StreamError::TooLarge, out);
             }
         }
-        if !self.has_memory_for(&assembly.response) {
+        if self.shares.funding(self.account_of(index), assembly.demand()) == Funding::Never {
             return self.unreadable(watcher, StreamError::NoMemory, out);
         }
         debug_assert_eq!(assembly.number, watcher.number, "the assembly of another watcher");
         self.assembly = Some(assembly);
         self.reads.insert(watcher.number);
         out.push(self.read_from(index, next_sub));
-    }
-
-    /// Whether there is enough memory to continue with this response. All responses may take their
-    /// budget and the spare memory, and must leave room for a copy of the message in JSON (a third
-    /// larger).
-    fn has_memory_for(&self, response: &LargeResponse) -> bool {
-        let needed_bytes = self.memory.used() + response.message_bytes() / 3 * 4;
-        let borrowed_bytes = needed_bytes.saturating_sub(self.config.responses_bytes_max);
-        response.bytes <= GUARANTEED_BYTES || borrowed_bytes as u64 <= self.spare_memory_bytes
     }
 
     /// Completes and sends a large revision. `events` starts with the revision's remaining events;

@@ -5,9 +5,11 @@
 
 use std::ops::RangeInclusive;
 
+use super::assembly::Assembly;
 use super::{Action, Hub, pb, send};
 use crate::mvcc::VersionId;
 use crate::types::Revision;
+use crate::watch::shares::Funding;
 use crate::watch::watcher::{Phase, Watcher};
 use crate::watch::{Event, StreamError, StreamId, WatcherId};
 
@@ -104,43 +106,60 @@ impl Hub {
         let assembly = self.end_read(watcher);
         self.read_budget.events += READ_EVENTS;
         self.read_budget.spend(&events);
-        if let Some(index) = self.watchers.find(watcher.number) {
-            let (next_revision, next_sub) = next;
-            if next_revision == self.watchers.get(index).next && next_sub > 0 {
-                // The read ended inside the revision in which it started, so that revision is too
-                // large for one read and must be assembled from several.
-                events.retain(|event| event.id() < next);
-                self.assemble(watcher, index, &events, next_sub, assembly, out);
-                return self.start_reads(out);
-            }
-            let through = next_revision.prev();
-            events.retain(|event| event.revision <= through);
-            if let Some(assembly) = assembly
-                && let Err(error) = self.complete(index, &events, assembly, out)
-            {
-                return self.unreadable(watcher, error, out);
-            }
-            self.send_history(index, &events, through, out);
+        let Some(index) = self.watchers.find(watcher.number) else {
+            drop(assembly);
+            return self.start_reads(out);
+        };
+        let (next_revision, next_sub) = next;
+        // A read that ends inside the revision in which it started shows that this revision must be
+        // assembled from several.
+        let is_partial = next_revision == self.watchers.get(index).next && next_sub > 0;
+        let end = if is_partial { next } else { (next_revision, 0) };
+        events.retain(|event| event.id() < end);
+        let mut demand = assembly.as_ref().map(Assembly::demand).unwrap_or_default();
+        demand.read_bytes = events.iter().map(Event::bytes).sum();
+        let funding = self.shares.funding(self.account_of(index), demand);
+        if funding == Funding::Later {
+            self.account_of(index).awaited.set(Some(demand));
+            drop(assembly);
+            return self.queue(index, out);
         }
+        if is_partial {
+            self.assemble(watcher, index, &events, next_sub, assembly, out);
+            return self.start_reads(out);
+        }
+        let charged_bytes = self.account_of(index).charged_bytes();
+        if let Some(assembly) = assembly
+            && let Err(error) = self.complete(index, &events, assembly, out)
+        {
+            return self.unreadable(watcher, error, out);
+        }
+        let from = self.watchers.get(index).next;
+        let through = next_revision.prev();
+        self.send_events(index, &events, through.max(self.watermark), out);
+        if funding != Funding::Share {
+            self.account_of(index).borrow_beyond(charged_bytes);
+        }
+        self.share_history(index, &events, from..=through, out);
         self.start_reads(out);
     }
 
-    /// Sends the events that were read for the watcher `first`, which are complete up to `through`.
+    /// Continues after the watcher `first` was sent these events, those of the revisions `read`.
     /// Its *companions* get them too: these are the stream's next queued watchers that need the
     /// same events. Such watchers often fall behind together. With a separate read for each, the
     /// core that owns their keys would do the same work repeatedly.
     ///
     /// Each of these watchers then registers with the shards, if `first` has caught up and
     /// `READS_MAX` allows it. Otherwise the watcher is queued for another read.
-    fn send_history(
+    fn share_history(
         &mut self,
         first: usize,
         events: &[Event],
-        through: Revision,
+        read: RangeInclusive<Revision>,
         out: &mut Vec<Action>,
     ) {
         let reader = self.watchers.get(first);
-        let from = reader.next;
+        let (from, through) = read.into_inner();
         let is_caught_up = matches!(reader.phase, Phase::Reading { until } if through >= until);
         let bytes: usize = events.iter().map(Event::bytes).sum();
         let stream = self.streams.get_mut(&reader.stream).expect("a watcher's stream is open");
@@ -148,7 +167,6 @@ impl Hub {
         let mut served = Vec::new();
         let mut index = first;
         loop {
-            self.send_events(index, events, through.max(self.watermark), out);
             let entry = self.watchers.get_mut(index);
             entry.next = entry.next.max(through.next());
             served.push(index);
@@ -156,8 +174,11 @@ impl Hub {
             if !may_share {
                 break;
             }
-            let Some(companion) = self.dequeue_companion(first, from..=through) else { break };
+            let Some(companion) = self.dequeue_companion(first, from..=through, bytes) else {
+                break;
+            };
             self.read_budget.spend(events);
+            self.send_events(companion, events, through.max(self.watermark), out);
             index = companion;
         }
         for index in served {
@@ -171,11 +192,12 @@ impl Hub {
 
     /// Dequeues the client's next queued watcher if it is a companion of `reader`: it has the same
     /// stream, range and `prev_kv` option, and its next revision is within `read`. Returns the
-    /// companion's index. Dequeues nothing if the stream or the client has too many unread bytes.
+    /// companion's index. Dequeues nothing if the stream or the client has no room for `bytes`.
     fn dequeue_companion(
         &mut self,
         reader: usize,
         read: RangeInclusive<Revision>,
+        bytes: usize,
     ) -> Option<usize> {
         let reader = self.watchers.get(reader);
         let stream = &self.streams[&reader.stream];
@@ -189,8 +211,7 @@ impl Hub {
                 && other.wants.previous == reader.wants.previous
                 && other.range == reader.range
         };
-        let number =
-            self.shares.next_of(&stream.account, self.config.history_bytes, is_companion)?;
+        let number = self.shares.next_of(&stream.account, bytes, is_companion)?;
         self.watchers.find(number)
     }
 
@@ -359,7 +380,7 @@ impl Hub {
         }
         // If a stream's reads are large, they run one at a time, and start only while its unread
         // bytes are at most half of the limit. The other half leaves room to send the events to the
-        // watcher's companions too (see `send_history`). A companion that missed them would fall
+        // watcher's companions too (see `share_history`). A companion that missed them would fall
         // behind, and could not share later reads.
         let has_large_reads = stream.has_large_reads;
         let mut waiting_bytes_max = self.config.waiting_bytes_max;
@@ -371,6 +392,7 @@ impl Hub {
             entry.phase = Phase::Stalled;
             return;
         }
+        stream.account.awaited.set(None);
         let stream = entry.stream;
         if has_large_reads && let Some(read) = self.read_of(stream) {
             return self.awaiting_read.entry(read).or_default().push(self.watchers.number(index));

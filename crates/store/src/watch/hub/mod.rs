@@ -30,7 +30,7 @@ use pb::watch_request::RequestUnion;
 
 use super::response::{EncodedHeader, ResponseMemory};
 use super::round_robin::RoundRobin;
-use super::shares::{Shares, WatchBudgets};
+use super::shares::{ClientAccount, Shares, WatchBudgets};
 use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
 use super::{MatchedEvent, MessageRun, StreamError, StreamId, WatchInput, WatcherId};
@@ -202,8 +202,6 @@ pub struct Hub {
     awaiting_read: BTreeMap<u64, Vec<u64>>,
     /// The revision that is being assembled from several history reads.
     assembly: Option<Assembly>,
-    /// See [`Hub::set_spare_memory_bytes`].
-    spare_memory_bytes: u64,
     /// `Queued` watchers that need an assembly, and found `assembly` in use.
     awaiting_assembly: RoundRobin,
     pins: HistoryPins,
@@ -239,7 +237,7 @@ impl Hub {
     pub fn sharing(core: CoreId, config: HubConfig, budgets: &WatchBudgets) -> Hub {
         let memory = budgets.memory.clone();
         let shares = Shares::new(budgets);
-        Hub { core, config, memory, shares, spare_memory_bytes: u64::MAX, ..Hub::default() }
+        Hub { core, config, memory, shares, ..Hub::default() }
     }
 
     /// Sets the leader and the term for response headers.
@@ -248,10 +246,10 @@ impl Hub {
         self.term = term;
     }
 
-    /// Sets how much memory a large revision may borrow. A stream fails with
+    /// Sets how much memory responses may borrow. A stream fails with
     /// [`StreamError::NoMemory`] if a single revision's events need more.
     pub fn set_spare_memory_bytes(&mut self, bytes: u64) {
-        self.spare_memory_bytes = bytes;
+        self.shares.spare_bytes = bytes as usize;
     }
 
     /// Called before `Hub::matched` for an incomplete event at revision `pin + 1`: the placeholder
@@ -556,6 +554,11 @@ impl Hub {
             leader_id: self.leader_id,
         };
         EncodedHeader::new(&header, &self.memory)
+    }
+
+    /// The account of a watcher's client.
+    fn account_of(&self, index: usize) -> &ClientAccount {
+        &self.streams[&self.watchers.get(index).stream].account
     }
 
     fn watcher_id(&self, number: u64) -> WatcherId {

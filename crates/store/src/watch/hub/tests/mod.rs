@@ -519,7 +519,7 @@ fn events_wait_while_their_client_is_over_its_memory_share() {
         HubConfig { responses_bytes_max: 1000, history_bytes: 500, ..HubConfig::default() };
     let mut harness = Harness::with(5, config);
     let watcher = harness.live(on("a"));
-    harness.matched(&put("a", 6, &"x".repeat(2000)), &[watcher]);
+    harness.matched(&put("a", 6, &"x".repeat(800)), &[watcher]);
     harness.advance(6);
     let Action::Send { responses: first, .. } = harness.action() else { panic!("not a response") };
     harness.matched(&put("a", 7, "y"), &[watcher]);

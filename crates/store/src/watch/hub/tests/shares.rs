@@ -5,10 +5,11 @@ use super::*;
 const STALLED: u64 = 1;
 const HEALTHY: u64 = 2;
 
-/// A hub with several clients. Each history read returns one 1000-byte event.
+/// A hub with several clients. Each history read returns one event.
 struct Clients {
     hub: Hub,
     now: Now,
+    value_bytes: usize,
     /// Response bytes sent to each stream.
     sent_bytes: BTreeMap<StreamId, usize>,
     responses: Vec<Bytes>,
@@ -28,7 +29,7 @@ impl Clients {
         };
         let now = Now { watermark: Revision(5), compacted: Revision(0), now_ms: 0 };
         let (sent_bytes, responses) = (BTreeMap::new(), Vec::new());
-        Clients { hub: Hub::new(CoreId(0), config), now, sent_bytes, responses }
+        Clients { hub: Hub::new(CoreId(0), config), now, value_bytes: 1000, sent_bytes, responses }
     }
 
     fn watch_from_the_first_revision(&mut self, client: u64, stream: u64) {
@@ -50,7 +51,7 @@ impl Clients {
             match action {
                 Action::Suspended { .. } | Action::Failed { .. } => unreachable!("{action:?}"),
                 Action::History { watcher, .. } => {
-                    let events = vec![put("a", 5, &"x".repeat(1000))];
+                    let events = vec![put("a", 5, &"x".repeat(self.value_bytes))];
                     self.hub.history(watcher, events, (Revision(6), 0), &mut out);
                 }
                 Action::Register { watcher, .. } => {
@@ -96,6 +97,40 @@ fn a_client_that_does_not_read_leaves_half_of_the_memory_to_others() {
             *clients.sent_bytes.entry(stream).or_default() += bytes;
         }
     }
+}
+
+#[test]
+fn unread_responses_that_exceed_the_budget_borrow_and_delay_no_small_ones() {
+    let mut clients = Clients::new();
+    clients.hub.set_spare_memory_bytes(1_000_000);
+    clients.value_bytes = 250_000;
+    for client in 10..20 {
+        clients.watch_from_the_first_revision(client, client);
+    }
+    let served = |clients: &Clients| (10..20).filter(|it| clients.has_history(*it)).count();
+    assert_eq!(served(&clients), 2, "the budget and half of the spare memory");
+
+    clients.value_bytes = 1000;
+    clients.watch_from_the_first_revision(HEALTHY, 0);
+    assert!(clients.has_history(0));
+
+    clients.value_bytes = 250_000;
+    clients.responses.clear();
+    clients.input(10, WatchInput::Close);
+    assert_eq!(served(&clients), 4, "the others have waited");
+}
+
+#[test]
+fn an_owner_that_does_not_read_leaves_spare_memory_to_others() {
+    let mut clients = Clients::new();
+    clients.hub.set_spare_memory_bytes(1_000_000);
+    clients.value_bytes = 200_000;
+    for client in 10..50 {
+        clients.input(client, WatchInput::Open { client, owner: STALLED });
+        clients.create(client);
+    }
+    clients.watch_from_the_first_revision(HEALTHY, 0);
+    assert!(clients.has_history(0));
 }
 
 #[test]
