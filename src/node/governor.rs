@@ -5,7 +5,7 @@
 //!   its largest clients and slows down, and gives up the leadership if that lasts. The budgets of the
 //!   [plan](MemoryPlan) keep it from getting there, unless something leaks or a neighbour takes memory.
 //!
-//! The thread also takes back what connections and backups have borrowed from the stored data's
+//! The thread also takes back what connections have borrowed from the stored data's
 //! budget, which needs no measurement.
 //!
 //! A core can allocate gigabytes per second, so no fixed interval is short enough: the allocator also
@@ -29,7 +29,6 @@ use cored_store::mvcc::checkpoint::ValueSettings;
 
 use super::huge_pages;
 use crate::allocator;
-use crate::background::backups::Backups;
 
 /// The cache grows while the use is below the first share of the limit, and shrinks above the second.
 /// The rest is for what the budgets may take before it has shrunk.
@@ -158,16 +157,15 @@ pub(super) fn value_settings(configured_cache_bytes: Option<u64>) -> ValueSettin
     settings
 }
 
-/// The budget for connections, if the stored data leaves `spare_bytes`. They borrow only half of that,
-/// so that data can grow for a while before any is closed.
-pub(super) fn connections_bytes(plan: &MemoryPlan, spare_bytes: u64) -> u64 {
-    plan.connections + spare_bytes.saturating_sub(plan.loans).min(plan.stored) / 2
+/// The budget for connections beside `stored_bytes` of data. They borrow only half of what that leaves
+/// unused, so that it can grow for a while before any is closed.
+pub(super) fn connections_bytes(plan: &MemoryPlan, stored_bytes: u64) -> u64 {
+    plan.connections + plan.stored.saturating_sub(stored_bytes) / 2
 }
 
 /// What the governor takes memory from.
 pub(super) struct Consumers {
     pub order: Arc<Order>,
-    pub backups: Backups,
     /// One for each core.
     pub clients: Vec<ClientMemory>,
     pub connections: Budget,
@@ -252,12 +250,10 @@ impl Governor {
         measure()
     }
 
-    /// Cancels backups and closes connections, if they exceed their budgets or memory is short.
+    /// Closes connections, if they exceed their budget or memory is short.
     fn reclaim(&mut self, consumers: &Consumers, sample: Sample) {
-        let Consumers { order, backups, clients, connections } = consumers;
-        let spare_bytes = order.usage().memory.spare_bytes();
-        let borrowed_bytes = backups.limit_outdated(if sample.is_short { 0 } else { spare_bytes });
-        let budget_bytes = connections_bytes(&sample.plan, spare_bytes - borrowed_bytes);
+        let Consumers { order, clients, connections } = consumers;
+        let budget_bytes = connections_bytes(&sample.plan, order.usage().memory.stored_bytes());
         connections.resize(budget_bytes as usize);
         let relief = if sample.is_short {
             Relief { bytes: sample.excess_bytes() as usize, cause: Cause::Shortage }

@@ -115,7 +115,7 @@ pub(super) fn cached_tokens_max(plan: &MemoryPlan, cores: u16) -> usize {
 /// The frontend's limits that follow from the plan. The connections get as much as with an empty
 /// store; the governor lowers their budget as the data grows.
 pub(super) fn of_clients(plan: &MemoryPlan) -> FrontLimits {
-    let connections_bytes = governor::connections_bytes(plan, u64::MAX) as usize;
+    let connections_bytes = governor::connections_bytes(plan, 0) as usize;
     let all_streams_max = connections_bytes / STREAM_BYTES;
     // What may arrive for each of a thousand requests before they have memory.
     let waiting_bytes = (plan.connections / 1024) as usize;

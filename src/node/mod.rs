@@ -302,7 +302,6 @@ fn start_governor(
 ) -> Result<(), Failure> {
     let consumers = Consumers {
         order: Arc::clone(&shared.order),
-        backups: shared.backups.clone(),
         clients: incoming.iter().map(Incoming::client_memory).collect(),
         connections: incoming[0].connections_budget(),
     };

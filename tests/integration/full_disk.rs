@@ -411,8 +411,9 @@ fn writes_resume_on_a_small_disk_once_a_backup_has_released_its_files() {
     let known = AckedKeys::default();
     put_until_full(&server, "a", &known);
     let mut backup = common::http::socket(server.port());
-    let request =
-        "POST /v3/maintenance/snapshot HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\n{}";
+    // Only the native format holds files.
+    let request = "POST /v3/maintenance/snapshot HTTP/1.1\r\nhost: a\r\ncontent-length: 20\r\n\r\n\
+        {\"coredNative\":true}";
     backup.write_all(request.as_bytes()).expect("sent");
     backup.read_exact(&mut [0; 4096]).expect("the backup starts");
 

@@ -159,6 +159,30 @@ fn put_long_keys(port: u16, lease: i64, mb: usize) {
 }
 
 #[test]
+fn a_slow_backup_of_a_nearly_full_member_outlasts_a_compaction_and_a_new_index() {
+    let Some(cgroup) = Cgroup::with_memory("backup", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    let mb = FULL_MB * 3 / 4;
+    put_long_keys(server.port(), 0, mb);
+    let backup = server.http().stream("/v3/maintenance/snapshot", &json!({}));
+    let mut backup = backup.expect("a stream");
+    let mut remaining_bytes = || {
+        let line = backup.next().expect("a response").expect("more of the backup");
+        assert!(line["result"].is_object(), "{line}");
+        number(&line["result"]["remaining_bytes"])
+    };
+    assert!(remaining_bytes() > 0);
+
+    // This changes nearly every block.
+    let revisions = (0..10 * mb).map(|txn| server.put(&format!("{txn:03}/{:0996}", 0), "new"));
+    assert_eq!(server.call("/v3/kv/compaction", &json!({ "revision": revisions.max() })).0, 200);
+    assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
+    while remaining_bytes() > 0 {}
+}
+
+#[test]
 fn a_member_survives_the_revocation_of_a_lease_that_has_all_its_keys() {
     let Some(cgroup) = Cgroup::with_memory("lease", MEMORY_BYTES) else {
         return common::skip("permission to create a cgroup with a memory limit");

@@ -9,15 +9,16 @@
 //! write     reads all values    as fast as the client receives them
 //! ```
 //!
-//! There is no temporary file, so a backup needs no disk space and leaves nothing behind. It keeps
-//! its checkpoint's files on the disk. etcd's format also keeps the index in memory, and borrows the
-//! memory for the blocks that a later checkpoint replaces.
+//! There is no temporary file, so a backup needs no disk space and leaves nothing behind. Neither
+//! format keeps an outdated index in memory. The native one keeps its checkpoint's files on the disk.
+//! etcd's [continues](versions) in later checkpoints, for which its caller pins the history.
+
+mod versions;
 
 use std::future::poll_fn;
 use std::io::{self, BufWriter, Write};
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::task::Poll;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread;
 
 use bytes::Bytes;
@@ -28,46 +29,38 @@ use cored_disk::backup::bbolt::{Layout, Writer};
 use cored_disk::backup::etcd::{self, ControlRecords};
 use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::{PartStream, StoredCheckpoint};
-use cored_engine::checkpoint_format::Snapshot;
+use cored_engine::checkpoint_format::{Manifest, Snapshot};
 use cored_proto::backup::Format;
-use cored_store::mvcc::checkpoint::Checkpoint;
-use cored_store::types::{KeyRange, Revision};
 use futures_channel::{mpsc, oneshot};
 use futures_lite::StreamExt as _;
 use futures_lite::future::block_on;
 
 use super::priority::yield_to_cores;
+use versions::{CHUNK_BYTES, Pass, Versions, complete_checkpoint};
 
 /// Maximum concurrent backups per member.
 const BACKUPS_MAX: usize = 16;
 
 /// The memory that a backup needs for its buffers and its thread, rounded up.
-const BACKUP_BYTES: u64 = 2 << 20;
-
-/// Largest chunk of etcd's format that the thread passes to the core.
-const CHUNK_BYTES: usize = 256 << 10;
+const BACKUP_BYTES: u64 = 3 << 20;
 
 const CHUNKS_MAX: usize = 2;
-
-const SHORT_OF_MEMORY: &str =
-    "a backup was canceled because its outdated index does not fit in memory";
 
 /// Serves backups of a directory's latest checkpoint. All cores share it.
 #[derive(Clone)]
 pub(crate) struct Backups {
     latest: LatestCheckpoint,
-    threads: Arc<Mutex<Vec<BackupThread>>>,
+    threads: Arc<AtomicUsize>,
     threads_max: usize,
 }
 
-/// The checkpoint whose index a thread reads. Empty while it waits for a complete one, and for the
-/// native format.
-type CheckpointCell = Arc<OnceLock<Weak<Checkpoint>>>;
+/// Counts in [`Backups::threads`] until it is dropped.
+struct ThreadSlot(Arc<AtomicUsize>);
 
-struct BackupThread {
-    checkpoint: CheckpointCell,
-    /// Dropping it cancels the backup. The thread drops the receiver when it exits.
-    cancel: oneshot::Sender<()>,
+impl Drop for ThreadSlot {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
 }
 
 impl Backups {
@@ -77,69 +70,30 @@ impl Backups {
         Backups { latest, threads: Arc::default(), threads_max }
     }
 
-    /// Cancels backups until the blocks that only they keep in memory take at most `bytes_max`, and
-    /// returns what they then take. The latest backups are served first, because older ones are more
-    /// likely to have stalled.
-    pub(crate) fn limit_outdated(&self, bytes_max: u64) -> u64 {
-        let mut threads = self.threads();
-        let mut kept: Vec<Arc<Checkpoint>> = self.latest.in_memory().into_iter().collect();
-        let mut borrowed_bytes = 0;
-        for index in (0..threads.len()).rev() {
-            let Some(read) = threads[index].checkpoint.get().and_then(Weak::upgrade) else {
-                continue;
-            };
-            if kept.iter().any(|other| Arc::ptr_eq(other, &read)) {
-                continue;
-            }
-            let bytes = kept.iter().map(|other| read.index_bytes_not_in(other)).min().unwrap_or(0);
-            if borrowed_bytes + bytes <= bytes_max {
-                borrowed_bytes += bytes;
-                kept.push(read);
-            } else {
-                threads.remove(index);
-                tracing::warn!("{SHORT_OF_MEMORY}");
-            }
-        }
-        borrowed_bytes
-    }
-
-    /// The threads that are still running.
-    fn threads(&self) -> MutexGuard<'_, Vec<BackupThread>> {
-        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
-        threads.retain(|thread| !thread.cancel.is_canceled());
-        threads
-    }
-
     /// Counts a new thread, unless there are too many.
-    fn register(&self) -> io::Result<(oneshot::Receiver<()>, CheckpointCell)> {
-        let mut threads = self.threads();
-        if threads.len() >= self.threads_max {
-            return Err(io::Error::other(Status::TOO_MANY_REQUESTS.message));
+    fn take_slot(&self) -> io::Result<ThreadSlot> {
+        let add = |threads| (threads < self.threads_max).then_some(threads + 1);
+        match self.threads.fetch_update(SeqCst, SeqCst, add) {
+            Ok(_) => Ok(ThreadSlot(Arc::clone(&self.threads))),
+            Err(_) => Err(io::Error::other(Status::TOO_MANY_REQUESTS.message)),
         }
-        let (cancel, canceled) = oneshot::channel();
-        let checkpoint = CheckpointCell::default();
-        threads.push(BackupThread { checkpoint: Arc::clone(&checkpoint), cancel });
-        Ok((canceled, checkpoint))
     }
 
     /// Spawns the thread, and waits until it has measured the output.
     async fn begin(&self, format: Format) -> io::Result<Box<dyn Backup>> {
-        let (canceled, read) = self.register()?;
+        let slot = self.take_slot()?;
         let latest = self.latest.clone();
         // The channel's capacity is its argument plus one per sender.
         let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX - 1);
-        let mut output = Output { sender, canceled };
+        let mut output = Output { sender };
         let (measured, len_bytes) = oneshot::channel();
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
             yield_to_cores();
-            let found = latest.wait().ok_or(io::Error::from(io::ErrorKind::NotFound));
-            let written = found.and_then(|found| match format {
+            let written = complete_checkpoint(&latest).and_then(|found| match format {
                 Format::Native => write_native(found, measured, &mut output),
-                Format::Etcd => {
-                    read.get_or_init(|| Arc::downgrade(&found.checkpoint));
-                    write_etcd(&found, measured, &mut output)
-                }
+                Format::Etcd => write_etcd(found, &latest, measured, &mut output),
             });
+            drop(slot);
             // Without the checksum that follows, the client rejects the file.
             if let Err(error) = written {
                 output.fail(error);
@@ -198,42 +152,35 @@ fn write_native(
 
 /// Like [`write_native`].
 fn write_etcd(
-    found: &StoredCheckpoint,
+    found: StoredCheckpoint,
+    latest: &LatestCheckpoint,
     measured: oneshot::Sender<u64>,
     chunks: &mut Output,
 ) -> io::Result<()> {
-    let StoredCheckpoint { manifest, checkpoint } = found;
-    let records = || {
-        ControlRecords::of_checkpoint(&manifest.control, manifest.at, manifest.compacted)
-            .map_err(io::Error::other)
-    };
-    let versions = || checkpoint.history(&[KeyRange::all()], Revision::ZERO, checkpoint.at());
-    let is_wanted = || if measured.is_canceled() { Err(cancelled()) } else { Ok(()) };
+    let Manifest { at, compacted, .. } = *found.manifest;
+    let control = found.manifest.control.clone();
+    drop(found);
+    let records =
+        ControlRecords::of_checkpoint(&control, at, compacted).map_err(io::Error::other)?;
+    let versions = |pass| Versions::new(latest, compacted.max(records.compacted()), at, pass);
+    let if_wanted = |version| if measured.is_canceled() { Err(cancelled()) } else { version };
     let layout = Layout::of(|file: &mut Writer<'_>| {
-        etcd::write(file, records()?, versions().map(|version| is_wanted().map(|()| version)), None)
+        etcd::write(file, &records, versions(Pass::Measure).map(if_wanted))
     })?;
     measured.send(layout.len_bytes()).map_err(|_| cancelled())?;
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, chunks);
-    layout.write(&mut out, |file| {
-        etcd::write(file, records()?, versions().map(Ok), Some(checkpoint.reader()))
-    })
+    layout.write(&mut out, |file| etcd::write(file, &records, versions(Pass::Write)))
 }
 
 /// The thread's end of a backup.
 struct Output {
     sender: mpsc::Sender<io::Result<Bytes>>,
-    canceled: oneshot::Receiver<()>,
 }
 
 impl Output {
     /// Blocks while [`CHUNKS_MAX`] chunks are queued.
     fn send(&mut self, chunk: Bytes) -> io::Result<()> {
-        block_on(poll_fn(|cx| {
-            if Pin::new(&mut self.canceled).poll(cx).is_ready() {
-                return Poll::Ready(Err(io::Error::other(SHORT_OF_MEMORY)));
-            }
-            self.sender.poll_ready(cx).map_err(|_| cancelled())
-        }))?;
+        block_on(poll_fn(|cx| self.sender.poll_ready(cx))).map_err(|_| cancelled())?;
         self.sender.start_send(Ok(chunk)).map_err(|_| cancelled())
     }
 

@@ -1,10 +1,9 @@
 use cored_disk::backup::etcd::Snapshot as EtcdSnapshot;
-use cored_engine::checkpoint_format::Manifest;
 use cored_net::testing::wait::wait_until;
 use cored_store::mvcc::build::{BulkBuild, MemorySink};
 use cored_store::mvcc::checkpoint::{self, CheckpointLoader, ValueSettings};
 use cored_store::mvcc::{Value, VersionRef};
-use cored_store::types::{LeaseId, Revision};
+use cored_store::types::{KeyRange, LeaseId, Revision};
 use futures_lite::future::{block_on, poll_once};
 
 use super::*;
@@ -80,32 +79,47 @@ fn a_cancelled_conversion_releases_its_slot() {
     let mut started = block_on(backups.open(Format::Etcd)).expect("a backup");
     block_on(started.read()).expect("a chunk");
     drop(started);
-    wait_until("the threads exit", || backups.threads().is_empty());
+    wait_until("the threads exit", || backups.threads.load(SeqCst) == 0);
+}
+
+fn read_all(mut backup: Box<dyn Backup>) -> io::Result<Vec<u8>> {
+    let mut file = Vec::new();
+    while (file.len() as u64) < backup.len_bytes() {
+        file.extend(block_on(backup.read())?);
+    }
+    Ok(file)
 }
 
 #[test]
-fn a_stalled_backup_frees_an_outdated_index_and_only_etcds_format_is_canceled() {
+fn a_stalled_backup_frees_an_outdated_index_and_completes() {
     for format in [Format::Etcd, Format::Native] {
         let latest = checkpoint(|_| ());
-        let backups = backups(&latest);
+        let open = || block_on(backups(&latest).open(format)).expect("a backup");
+        let expected = read_all(open()).expect("complete");
         let outdated = Arc::downgrade(&latest.get().expect("a checkpoint").checkpoint);
-        let mut stalled = block_on(backups.open(format)).expect("a backup");
+        let stalled = open();
         latest.set(checkpoint(|_| ()).get(), false);
-        let mut current = block_on(backups.open(format)).expect("a backup");
-        let index_bytes = latest.get().expect("a checkpoint").checkpoint.index_bytes();
-        let borrowed_bytes = if format == Format::Etcd { index_bytes } else { 0 };
-        assert_eq!(backups.limit_outdated(index_bytes), borrowed_bytes);
-        assert_eq!(backups.limit_outdated(index_bytes - 1), 0);
         wait_until("the checkpoint is freed", || outdated.strong_count() == 0);
-
-        let read_all = |backup: &mut Box<dyn Backup>| {
-            while !block_on(backup.read())?.is_empty() {}
-            io::Result::Ok(())
-        };
-        let error = read_all(&mut stalled).err().map(|error| error.to_string());
-        assert_eq!(error.as_deref(), (format == Format::Etcd).then_some(SHORT_OF_MEMORY));
-        read_all(&mut current).expect("not canceled");
+        assert!(read_all(stalled).expect("complete") == expected);
     }
+}
+
+#[test]
+fn a_backup_fails_if_a_later_checkpoint_lacks_its_history() {
+    let latest = checkpoint(|_| ());
+    let stalled = block_on(backups(&latest).open(Format::Etcd)).expect("a backup");
+    let mut later = latest.get().expect("a checkpoint");
+    Arc::make_mut(&mut later.manifest).compacted = Revision(2 * KEYS);
+    latest.set(Some(later), false);
+    assert_eq!(read_all(stalled).expect_err("canceled").to_string(), versions::COMPACTED);
+}
+
+#[test]
+fn compacted_versions_that_a_checkpoint_keeps_for_other_readers_are_omitted() {
+    let latest = checkpoint(|_| ());
+    let versions =
+        Versions::new(&latest, Revision(1 + KEYS + 10), Revision(1 + 2 * KEYS), Pass::Write);
+    assert_eq!(versions.count() as i64, 2 * KEYS - 10);
 }
 
 #[test]

@@ -25,6 +25,10 @@ const ARCHIVE_AGE_MAX: Duration = Duration::from_secs(20);
 pub(super) fn run(shared: &Shared) {
     loop {
         let mut found = look(shared);
+        if found.iter().any(|finding| finding.kind == Kind::DiskNearlyFull) {
+            // History that is kept for a slow reader must not fill it.
+            shared.order.pins().give_way();
+        }
         found.extend(certificates::look(&shared.config));
         of_member().update(Reporter::Limits, found);
         thread::sleep(INTERVAL);

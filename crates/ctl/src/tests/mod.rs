@@ -105,8 +105,9 @@ fn convert(from: &Path, to: &Path) {
     let snapshot = BackupFile::open(from).and_then(|file| file.own()).expect("a backup");
     let fill = |file: &mut bbolt::Writer<'_>| {
         let versions = snapshot.checkpoint().history(&[KeyRange::all()], Revision::ZERO, REVISION);
-        let versions = versions.map(Ok);
-        etcd::write(file, &snapshot.backup, versions, Some(snapshot.checkpoint().reader()))
+        let mut reader = snapshot.checkpoint().reader();
+        let encoded = versions.map(|it| Ok(reader.read_with(it, etcd::EncodedVersion::new)?));
+        etcd::write(file, &(&snapshot.backup).into(), encoded)
     };
     let mut bytes = Vec::new();
     bbolt::Layout::of(fill).and_then(|layout| layout.write(&mut bytes, fill)).expect("memory");

@@ -33,7 +33,7 @@ pub struct MemoryPlan {
     pub limit: u64,
     /// The replicated data: the index, leases and their keys, users and limits.
     pub stored: u64,
-    /// One large deletion, watch response, list of a lease's keys, or outdated index of a backup.
+    /// One large deletion, watch response, or list of a lease's keys.
     /// These also borrow what the stored data leaves unused.
     pub loans: u64,
     /// Nothing uses it. A member that reaches it is short of memory.

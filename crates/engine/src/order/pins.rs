@@ -1,6 +1,6 @@
 //! Pins revisions for reads that last longer than one turn. Garbage collection and checkpoints keep
 //! every version visible at a pinned revision. This module does not know which keys are read, or
-//! for how long. When the store reaches its quota, or memory is short, the readers' pins below the
+//! for how long. When the store reaches its quota, or memory or disk run out, the readers' pins below the
 //! latest compaction are [revoked](Pins::give_way).
 //!
 //! *Garbage* is the versions that a compaction has discarded, but that still take up space. To
@@ -38,6 +38,19 @@ struct PinState {
     collected: Revision,
 }
 
+impl PinState {
+    fn add_reader(&mut self, at: Revision) -> Pin {
+        if self.readers.len() >= self.prune_at {
+            self.readers.retain(|_, pin| pin.strong_count() > 0);
+            self.prune_at = 2 * self.readers.len();
+        }
+        let shared = self.readers.entry(at).or_default();
+        let pin = shared.upgrade().unwrap_or_else(|| Arc::new(at));
+        *shared = Arc::downgrade(&pin);
+        pin
+    }
+}
+
 impl Pins {
     /// Keeps all versions visible at revision `at`. Returns `None` if some may already be removed.
     pub fn pin(&self, at: Revision) -> Option<Pin> {
@@ -45,14 +58,15 @@ impl Pins {
         if at < state.collected {
             return None;
         }
-        if state.readers.len() >= state.prune_at {
-            state.readers.retain(|_, pin| pin.strong_count() > 0);
-            state.prune_at = 2 * state.readers.len();
-        }
-        let shared = state.readers.entry(at).or_default();
-        let pin = shared.upgrade().unwrap_or_else(|| Arc::new(at));
-        *shared = Arc::downgrade(&pin);
-        Some(pin)
+        Some(state.add_reader(at))
+    }
+
+    /// Keeps all history that has not been compacted yet.
+    pub fn pin_history(&self) -> Pin {
+        let mut state = self.lock();
+        let compacted = state.compacted;
+        assert!(state.collected <= compacted, "history was collected before its compaction");
+        state.add_reader(compacted)
     }
 
     /// Like [`Pins::pin`], but the pin is never revoked. It replaces the previous checkpoint's pin,

@@ -23,7 +23,8 @@ const BLOB_BYTES: usize = 32 << 10;
 
 /// Provides backups from the member's latest checkpoint, or from memory in tests.
 pub trait BackupProvider {
-    /// Opens the latest backup. It stays readable even if a newer checkpoint replaces it.
+    /// Opens the latest backup. It stays readable even if a newer checkpoint replaces it. In
+    /// etcd's format, that needs a pin on the history, taken before the checkpoint.
     ///
     /// Fails if there is no backup, or too many are open.
     fn open(&self, format: Format) -> BoxFuture<'_, io::Result<Box<dyn Backup>>>;
@@ -91,6 +92,8 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         let backups = self.backups.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
+        let format = if request.cored_native { Format::Native } else { Format::Etcd };
+        let _pin = (format == Format::Etcd).then(|| self.settings.pins.pin_history());
         if self.maintain(call, request::Checkpoint).await?.body == CheckpointResult::Failed {
             let cause = match self.settings.conditions.get(Kind::CheckpointsFail) {
                 Some(condition) => condition.cause.into(),
@@ -98,7 +101,6 @@ impl Api {
             };
             return Err(Status { code: Code::Internal, message: cause });
         }
-        let format = if request.cored_native { Format::Native } else { Format::Etcd };
         let mut backup = backups.open(format).await.map_err(io_status)?;
         // The backup may be of a later position than the request, at which the caller has no access.
         self.maintain(call, Request::Watermark).await?;

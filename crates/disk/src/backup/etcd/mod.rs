@@ -37,7 +37,7 @@ mod tests;
 mod write;
 
 pub use keys::ByKey;
-pub use write::{ControlRecords, write};
+pub use write::{ControlRecords, EncodedVersion, write};
 
 use std::collections::HashSet;
 

@@ -7,7 +7,8 @@ fn of_etcd() -> &'static [u8] {
 }
 
 fn copied(snapshot: &Snapshot<'_>) -> Vec<u8> {
-    file_of(|file| write(file, &snapshot.backup, versions(snapshot).into_iter().map(Ok), None))
+    let encoded = || versions(snapshot).into_iter().map(EncodedVersion::new).map(Ok);
+    file_of(|file| write(file, &(&snapshot.backup).into(), encoded()))
 }
 
 fn versions<'a>(snapshot: &Snapshot<'a>) -> Vec<VersionRef<'a>> {
@@ -120,7 +121,7 @@ fn sorts_by_key() {
 
 #[test]
 fn round_trips_an_empty_store() {
-    let bytes = file_of(|file| write(file, &Backup::default(), std::iter::empty(), None));
+    let bytes = file_of(|file| write(file, &(&Backup::default()).into(), std::iter::empty()));
     let snapshot = Snapshot::open(&bytes).expect("valid");
     assert_eq!(snapshot.backup, Backup { revision: Revision::FIRST, ..Backup::default() });
     assert!(snapshot.by_key().expect("valid").next_into(&mut Vec::new()).is_none());

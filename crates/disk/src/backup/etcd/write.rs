@@ -4,8 +4,7 @@ use std::borrow::Cow;
 use std::io;
 
 use cored_store::format_version::Release;
-use cored_store::mvcc::checkpoint::ValueReader;
-use cored_store::mvcc::{VersionRef, revision_key};
+use cored_store::mvcc::{VersionId, VersionRef, revision_key};
 use cored_store::redo::{self, Control, DecodeError, Record, RecordRef};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message as _;
@@ -35,6 +34,11 @@ impl ControlRecords<'_> {
         Ok(ControlRecords { backup: Cow::Owned(backup), encoded: Cow::Borrowed(control) })
     }
 
+    /// The revision of the latest compaction.
+    pub fn compacted(&self) -> Revision {
+        self.backup.control.compacted
+    }
+
     fn iter(&self) -> impl Iterator<Item = Control> {
         let mut records = redo::Reader::new(&self.encoded);
         let all = std::iter::from_fn(move || records.record().expect("they were decoded before"));
@@ -51,20 +55,51 @@ impl<'a> From<&'a Backup> for ControlRecords<'a> {
     }
 }
 
+/// A version in etcd's encoding. It borrows nothing, so it can outlive its checkpoint.
+pub struct EncodedVersion {
+    id: VersionId,
+    is_tombstone: bool,
+    len_bytes: usize,
+    /// Empty if it was only measured.
+    bytes: Vec<u8>,
+}
+
+impl EncodedVersion {
+    /// The version's value must be loaded.
+    pub fn new(version: VersionRef<'_>) -> EncodedVersion {
+        let mut encoded = EncodedVersion::measure(version);
+        encoded.bytes.reserve_exact(encoded.len_bytes);
+        version.put_value(&mut encoded.bytes);
+        encoded
+    }
+
+    /// Has only the length, which is all that the pass that measures a file needs.
+    pub fn measure(version: VersionRef<'_>) -> EncodedVersion {
+        EncodedVersion {
+            id: version.id(),
+            is_tombstone: version.is_tombstone(),
+            len_bytes: version.value_len(),
+            bytes: Vec::new(),
+        }
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<EncodedVersion>() + self.bytes.len()
+    }
+}
+
 /// Writes all of etcd's buckets to `file`. Fails with [`io::ErrorKind::InvalidInput`] unless
-/// `versions` is in revision order. `reader` reads their values, unless all are loaded.
-pub fn write<'a, 'v>(
+/// `versions` is in revision order.
+pub fn write(
     file: &mut Writer<'_>,
-    records: impl Into<ControlRecords<'a>>,
-    versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
-    reader: Option<ValueReader<'_>>,
+    records: &ControlRecords<'_>,
+    versions: impl Iterator<Item = io::Result<EncodedVersion>>,
 ) -> io::Result<()> {
-    let records = records.into();
     let backup = &records.backup;
-    keys(file, backup.revision, versions, reader)?;
+    keys(file, backup.revision, versions)?;
     let control = &backup.control;
     meta(file, control.compacted)?;
-    leases(file, &records)?;
+    leases(file, records)?;
     let mut alarms: Vec<_> = control.alarms.of(0).map(|alarm| alarm.encode_to_vec()).collect();
     alarms.sort();
     bucket(file, "alarm", alarms.iter().map(|record| (record.as_slice(), &[][..])))?;
@@ -77,7 +112,7 @@ pub fn write<'a, 'v>(
     for (name, records) in [("authUsers", users), ("authRoles", roles)] {
         bucket(file, name, records.iter().map(|(name, record)| (&name[..], &record[..])))?;
     }
-    let extra = extra_records(&records);
+    let extra = extra_records(records);
     if !extra.is_empty() {
         bucket(file, EXTRA_BUCKET, [(&b"records"[..], &extra[..])])?;
     }
@@ -120,30 +155,25 @@ fn extra_records(records: &ControlRecords<'_>) -> Vec<u8> {
     out
 }
 
-fn keys<'v>(
+fn keys(
     file: &mut Writer<'_>,
     revision: Revision,
-    versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
-    mut reader: Option<ValueReader<'_>>,
+    versions: impl Iterator<Item = io::Result<EncodedVersion>>,
 ) -> io::Result<()> {
     let mut keys = file.bucket("key");
-    let mut value = Vec::new();
+    let mut zeros = Vec::new();
     let mut latest = Revision::FIRST;
     for version in versions {
         let version = version?;
-        latest = version.modified;
+        latest = version.id.0;
+        let (key, len) = revision_key(version.id, version.is_tombstone);
         if keys.is_measured() {
-            // Avoid touching the value, which may not be in memory.
-            value.resize(version.value_len(), 0);
+            zeros.resize(version.len_bytes, 0);
+            keys.put(&key[..len], &zeros)?;
         } else {
-            value.clear();
-            match &mut reader {
-                Some(reader) => reader.read_with(version, |it| it.put_value(&mut value))?,
-                None => version.put_value(&mut value),
-            }
+            assert_eq!(version.bytes.len(), version.len_bytes, "a version was only measured");
+            keys.put(&key[..len], &version.bytes)?;
         }
-        let (key, len) = revision_key(version.id(), version.is_tombstone());
-        keys.put(&key[..len], &value)?;
     }
     if latest < revision {
         // The revision was bumped. etcdutl takes it from the last entry, and writes the same one.

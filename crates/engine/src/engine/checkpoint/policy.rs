@@ -220,6 +220,12 @@ impl Policy {
         self.memory.is_short || self.full_memory().is_some() || is_too_large_elsewhere
     }
 
+    /// Whether the next checkpoint may make this member full. It must not do so by keeping garbage
+    /// for a reader.
+    pub fn may_become_full(&self) -> bool {
+        self.stored_bytes() + self.pending_memory_bytes() >= self.memory.stored_bytes_max
+    }
+
     /// The reason why this member has no memory for further writes, or `None` if it has.
     pub fn full_memory(&self) -> Option<&'static str> {
         if self.stored_bytes() >= self.memory.stored_bytes_max {

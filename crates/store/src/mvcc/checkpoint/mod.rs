@@ -36,7 +36,7 @@ pub use files::{
 pub use history::{History, HistoryMerge};
 pub use open::{CheckpointLoader, Contents, Format, ValueSettings};
 pub use row::{BlockRef, LongKey};
-pub use values::ValueReader;
+pub use values::{Readahead, ValueReader};
 
 pub(super) use block::{
     Block, SegmentUse, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
@@ -201,14 +201,6 @@ impl Checkpoint {
         self.index_bytes
     }
 
-    /// The memory of the blocks that `other` does not share. O(blocks).
-    pub fn index_bytes_not_in(&self, other: &Checkpoint) -> u64 {
-        let address = |block: &LoadedBlock| block.bytes().as_ptr();
-        let shared: std::collections::BTreeSet<_> = other.loaded.iter().map(address).collect();
-        let own = self.loaded.iter().filter(|block| !shared.contains(&address(block)));
-        own.map(LoadedBlock::memory_bytes).sum()
-    }
-
     /// The estimated size, in the blocks, of the keys that were deleted at the checkpoint's own
     /// revision. A compaction keeps the tombstones at its revision, so these keys cannot be removed
     /// until another write has advanced the revision.
@@ -265,6 +257,15 @@ impl Checkpoint {
     pub fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
         let view = self.view(self.part_at(self.block_of(key)?, at));
         view.at(view.keys.find(key).ok()?, at)
+    }
+
+    /// Whether a compaction at `compacted` keeps this version of the checkpoint.
+    pub fn keeps(&self, version: &VersionRef<'_>, compacted: Revision) -> bool {
+        if version.modified >= compacted {
+            return true;
+        }
+        let visible = self.get_at(version.key, compacted);
+        !version.is_tombstone() && visible.is_some_and(|it| it.id() == version.id())
     }
 
     /// The version of `key` at exactly `id`; it may be a tombstone.
@@ -365,7 +366,7 @@ impl Checkpoint {
     }
 
     /// Like [`Checkpoint::history`], but can start in the middle of a revision.
-    pub(super) fn history_from<'a>(
+    pub fn history_from<'a>(
         &'a self,
         ranges: &[KeyRange],
         from: VersionId,

@@ -27,6 +27,10 @@ use crate::types::Revision;
 /// offsets of one segment.
 const WINDOWS_MAX: usize = 32;
 
+/// Their windows take at most this much, unless there is only one. Otherwise those of the runs that
+/// have ended would add up to 16 MiB.
+const WINDOWS_BYTES_MAX: usize = 3 * READAHEAD_BYTES_MAX as usize;
+
 /// A read continues a run if it starts in the run's `Window`, or less than this far past its end.
 const GAP_BYTES_MAX: u64 = 64 << 10;
 
@@ -169,7 +173,16 @@ struct Window {
     bytes: Bytes,
 }
 
+/// The state of a [`ValueReader`], without the borrow of the checkpoint.
+#[derive(Default)]
+pub struct Readahead(VecDeque<Window>);
+
 impl ValueReader<'_> {
+    /// See [`Checkpoint::resume_reader`].
+    pub fn pause(self) -> Readahead {
+        Readahead(self.windows)
+    }
+
     /// Returns a verified value from the cache or the disk, without adding it to the cache. If the
     /// value is corrupt on disk, returns the copy that a peer has supplied. Without one, fails and
     /// marks the file as faulty; see also [fault](Checkpoint::fault).
@@ -247,14 +260,25 @@ impl ValueReader<'_> {
         let bytes = segment.verify(value, &window.bytes[start..]);
         let bytes = bytes.map(|bytes| window.bytes.slice_ref(bytes));
         self.windows.push_front(window);
-        self.windows.truncate(WINDOWS_MAX);
+        let mut sum_bytes = 0;
+        let fits = |window: &&Window| {
+            sum_bytes += window.bytes.len();
+            sum_bytes <= WINDOWS_BYTES_MAX
+        };
+        let fitting = self.windows.iter().take_while(fits).count();
+        self.windows.truncate(fitting.clamp(1, WINDOWS_MAX));
         bytes.ok_or_else(|| corrupt(CorruptionKind::Checksum).into())
     }
 }
 
 impl Checkpoint {
     pub fn reader(&self) -> ValueReader<'_> {
-        ValueReader { checkpoint: self, windows: VecDeque::new(), expected_end: 0 }
+        self.resume_reader(Readahead::default())
+    }
+
+    /// Resumes a paused reader. It must have been created on this checkpoint.
+    pub fn resume_reader(&self, Readahead(windows): Readahead) -> ValueReader<'_> {
+        ValueReader { checkpoint: self, windows, expected_end: 0 }
     }
 
     #[inline]

@@ -54,7 +54,7 @@ impl CheckpointDirector {
         // With 0 bytes, this revokes pins only if the store is already at its quota. A client's
         // write makes the same check, but this member may be receiving no such writes.
         core.order.usage().make_space(0);
-        if self.policy.is_short_of_room() {
+        if self.policy.is_short_of_room() || self.policy.may_become_full() {
             core.order.pins().give_way();
         }
     }
@@ -105,6 +105,7 @@ impl CheckpointDirector {
     /// the logs and the garbage. Unless the disk has just become full (`is_new`), starts one only
     /// if there is something to free and no checkpoint is in progress.
     pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
+        core.order.pins().give_way();
         let collectable = core.order.pins().limit_collection(core.control.compacted);
         let may_retry = self.policy.may_retry_defragmentation(core.now_ms());
         let helps =
