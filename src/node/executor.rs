@@ -89,7 +89,7 @@ async fn live(
 ) -> Result<(), cored_wal::Error> {
     let core = setup.engine.core;
     let CoreSetup { log, mesh, mut links_setup, incoming, background, reserve, .. } = setup;
-    links_setup.limit_unsent(backlog_bytes(&shared.plan, shared.config.cores));
+    links_setup.limit_unsent((shared.plan.peers / 2 / u64::from(shared.config.cores)) as usize);
     let links = Links::new(links_setup);
     let queue = new_queue(&shared.identity);
     let metrics = Arc::clone(&shared.metrics[usize::from(core.0)]);
@@ -200,15 +200,11 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
     }
 }
 
-/// The entries that one core lets wait for its disk, or for the socket of a peer.
-fn backlog_bytes(plan: &MemoryPlan, cores: u16) -> usize {
-    (plan.for_engine(false).versions_bytes_max / u64::from(cores)) as usize
-}
-
 /// The engine's limits apply to each core, so they are lowered to its part of the member's budgets.
 fn engine_limits(plan: &MemoryPlan, cores: u16) -> cored_store::limits::Limits {
     let mut limits = cored_store::limits::Limits::SERVER;
-    limits.log_backlog_bytes = limits.log_backlog_bytes.min(backlog_bytes(plan, cores));
+    let backlog_bytes = plan.for_engine(false).versions_bytes_max / u64::from(cores);
+    limits.log_backlog_bytes = limits.log_backlog_bytes.min(backlog_bytes as usize);
     let values_bytes = plan.responses / 2 / u64::from(cores);
     limits.held_value_bytes = limits.held_value_bytes.min(values_bytes);
     limits.turn_previous_bytes = limits.turn_previous_bytes.min(values_bytes as usize);

@@ -7,7 +7,7 @@
 //! - Committed entries, by the lanes' memory limit: messages share the entries with the lanes.
 //! - Watch events, by turns: each core drains its queue every turn, then limits what its watchers
 //!   leave unread.
-//! - Peer messages that one core forwards to another, by [`FORWARDED_BYTES_MAX`]: at that limit no
+//! - Peer messages that one core forwards to another, by the budget for peers: at that limit no
 //!   core reads from peers ([`Mesh::may_read_peers`]). Most arrive on the right core directly.
 //!
 //! Ordering: messages between two cores are FIFO. [`Mesh::send`] also enqueues messages in order
@@ -21,9 +21,6 @@ use std::task::{Poll, Waker};
 use atomic_waker::AtomicWaker;
 use concurrent_queue::ConcurrentQueue;
 use cored_store::types::CoreId;
-
-/// Limit on queued peer messages across all cores. At the limit, reading from peers pauses.
-const FORWARDED_BYTES_MAX: usize = 64 << 20;
 
 /// A batch of consecutive messages from one core to another, sent in one turn.
 struct Batch<M> {
@@ -49,6 +46,8 @@ pub(super) struct Mesh<M> {
     posts: Arc<[Inbox<M>]>,
     /// The sum of `forwarded_bytes` over all queued batches.
     forwarded_bytes: Arc<AtomicUsize>,
+    /// At this sum, reading from peers pauses.
+    forwarded_bytes_max: usize,
     /// Returns a peer message's size, and 0 for other messages.
     weigh: fn(&M) -> usize,
     /// Cores to wake at the end of [`Mesh::send`]. A field only to reuse its allocation.
@@ -61,7 +60,11 @@ pub(super) struct CoreWaker<M>(Arc<[Inbox<M>]>);
 impl<M> Mesh<M> {
     /// Connects `cores` cores and returns one end for each. `weigh` returns a peer message's size,
     /// and 0 for other messages.
-    pub(super) fn new(cores: u16, weigh: fn(&M) -> usize) -> Vec<Mesh<M>> {
+    pub(super) fn new(
+        cores: u16,
+        forwarded_bytes_max: usize,
+        weigh: fn(&M) -> usize,
+    ) -> Vec<Mesh<M>> {
         let post = |_| Inbox {
             queue: ConcurrentQueue::unbounded(),
             poked: AtomicBool::new(false),
@@ -73,6 +76,7 @@ impl<M> Mesh<M> {
             core: CoreId(core),
             posts: Arc::clone(&posts),
             forwarded_bytes: Arc::clone(&forwarded_bytes),
+            forwarded_bytes_max,
             weigh,
             reached: Vec::new(),
         };
@@ -128,7 +132,7 @@ impl<M> Mesh<M> {
         }
         if forwarded_bytes > 0 {
             let before = self.forwarded_bytes.fetch_sub(forwarded_bytes, Ordering::SeqCst);
-            if before >= FORWARDED_BYTES_MAX {
+            if before >= self.forwarded_bytes_max {
                 (0..self.posts.len()).for_each(|core| self.poke(CoreId(core as u16)));
             }
         }
@@ -137,7 +141,7 @@ impl<M> Mesh<M> {
     /// Returns whether cores may read from peers, which can add forwarded messages. When this
     /// becomes true again, all cores run a turn.
     pub(super) fn may_read_peers(&self) -> bool {
-        self.forwarded_bytes.load(Ordering::SeqCst) < FORWARDED_BYTES_MAX
+        self.forwarded_bytes.load(Ordering::SeqCst) < self.forwarded_bytes_max
     }
 
     /// Ready if this core has messages or was poked. Otherwise registers `waker`.
@@ -198,7 +202,7 @@ mod tests {
 
     #[test]
     fn messages_arrive_in_order_and_only_where_they_were_sent() {
-        let mut meshes = Mesh::new(3, |_| 0);
+        let mut meshes = Mesh::new(3, 1000, |_| 0);
         let mut messages = vec![(CoreId(1), 1), (CoreId(1), 2), (CoreId(2), 3), (CoreId(1), 4)];
         meshes[0].send(&mut messages);
         meshes[2].send(&mut vec![(CoreId(1), 5)]);
@@ -210,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_sleeping_core_is_woken_once_per_send_or_poke() {
-        let mut meshes: Vec<Mesh<u64>> = Mesh::new(2, |_| 0);
+        let mut meshes: Vec<Mesh<u64>> = Mesh::new(2, 1000, |_| 0);
         let count = Arc::new(Count::default());
         let waker = Waker::from(Arc::clone(&count));
         assert!(meshes[1].poll_arrived(&waker).is_pending());
@@ -228,9 +232,9 @@ mod tests {
 
     #[test]
     fn queued_peer_messages_apply_backpressure() {
-        let mut meshes = Mesh::new(2, |bytes: &usize| *bytes);
+        let mut meshes = Mesh::new(2, 1000, |bytes: &usize| *bytes);
         let waker = Waker::from(Arc::new(Count::default()));
-        meshes[0].send(&mut vec![(CoreId(1), FORWARDED_BYTES_MAX - 1), (CoreId(1), 0)]);
+        meshes[0].send(&mut vec![(CoreId(1), 999), (CoreId(1), 0)]);
         assert!(meshes[0].may_read_peers());
         meshes[0].send(&mut vec![(CoreId(0), 0), (CoreId(1), 1)]);
         meshes[0].take(|_, _| {});
@@ -244,7 +248,7 @@ mod tests {
     #[test]
     fn messages_sent_before_a_published_number_are_visible_with_it() {
         const ROUNDS: u64 = 20_000;
-        let mut meshes: Vec<Mesh<u64>> = Mesh::new(3, |_| 0);
+        let mut meshes: Vec<Mesh<u64>> = Mesh::new(3, 1000, |_| 0);
         let receiver = meshes.remove(0);
         let published: Arc<[AtomicU64; 2]> = Arc::default();
         let senders: Vec<_> = meshes

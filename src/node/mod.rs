@@ -165,7 +165,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     banner(&config, data_dir.identity(), &machine, &plan);
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
-    let meshes = Mesh::new(config.cores, CoreMessage::peer_bytes);
+    let meshes = Mesh::new(config.cores, plan.peers as usize, CoreMessage::peer_bytes);
     let bell = || meshes[0].bell();
     reserve_thread.start(ring(bell())).map_err(system("start the disk reserve thread"))?;
     let lanes = data_dir.identity().lanes;

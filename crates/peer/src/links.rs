@@ -418,7 +418,7 @@ fn rejected(member: u64, request: UnsentRequest) -> Input {
 }
 
 impl LinksSetup {
-    /// Lowers the bytes of log entries that may wait for each peer's socket.
+    /// Lowers the bytes of log entries that may wait for each peer's socket, and again in it.
     pub fn limit_unsent(&mut self, bytes: usize) {
         self.entries_bytes_max = self.entries_bytes_max.min(bytes);
     }

@@ -29,6 +29,7 @@ use std::task::{Context, Poll, ready};
 use bytes::BytesMut;
 use cored_engine::codec;
 use cored_engine::lane::{CommittedEntry, Cut};
+use cored_engine::memory::{REQUESTS_BYTES_MAX, RESPONSES_BYTES_MAX};
 use cored_engine::request::Error;
 use cored_engine::{PeerMessage, RemoteOrigin};
 use cored_net::runtime::Stream;
@@ -57,14 +58,16 @@ pub(super) const RESPONSE_BYTES_MAX: usize = STUCK_BYTES_MAX / 3;
 pub(super) const UNSENT_BYTES_MAX: usize = 8 << 20;
 
 /// With this much unsent, further requests to the peer are rejected. The API's memory budget keeps
-/// one core's in-flight requests below this, so a heavy writer alone cannot cause other clients'
+/// a member's in-flight requests below this, so a heavy writer alone cannot cause other clients'
 /// requests to be rejected. Smaller in tests.
-const REQUEST_BACKLOG_BYTES_MAX: usize = if cfg!(test) { UNSENT_BYTES_MAX } else { 96 << 20 };
+const REQUEST_BACKLOG_BYTES_MAX: usize =
+    if cfg!(test) { UNSENT_BYTES_MAX } else { REQUESTS_BYTES_MAX as usize * 3 / 2 };
 
 /// With this much unsent, the connection is closed. Only responses can grow the backlog this far. A
 /// healthy peer stays below it, because its clients must reserve memory for a response before they
 /// send the request. Smaller in tests.
-const STUCK_BYTES_MAX: usize = if cfg!(test) { 24 << 20 } else { 384 << 20 };
+const STUCK_BYTES_MAX: usize =
+    if cfg!(test) { 24 << 20 } else { RESPONSES_BYTES_MAX as usize * 3 / 2 };
 
 /// Memory overhead of a queued message, on top of its encoding.
 const QUEUED_OVERHEAD_BYTES: usize = 64;
@@ -190,6 +193,8 @@ impl Outgoing {
     pub(super) fn connect(&mut self, connection: Connection) -> io::Result<()> {
         let Connection { tcp, session, .. } = connection;
         let direct = tcp.try_clone()?;
+        // The kernel would otherwise hold megabytes for each core. gVisor lacks the option.
+        let _ = socket2::SockRef::from(&tcp).set_tcp_notsent_lowat(self.entries_bytes_max as u32);
         self.clear_buffer();
         self.socket = Some(Socket { stream: Stream::new(tcp)?, direct, session });
         for QueuedMessage { message, .. } in std::mem::take(&mut self.waiting) {
@@ -382,7 +387,7 @@ impl Outgoing {
             self.sealed = 0;
             self.sent = 0;
             self.largest_bytes = 0;
-            if self.out.capacity() > SPARE_BYTES_MAX {
+            if self.out.capacity() > SPARE_BYTES_MAX.min(self.entries_bytes_max) {
                 self.out = Vec::new();
             }
         } else if self.sent > self.out.len() / 2 {

@@ -6,7 +6,7 @@
 
 mod plan;
 
-pub use plan::MemoryPlan;
+pub use plan::{MemoryPlan, REQUESTS_BYTES_MAX, RESPONSES_BYTES_MAX};
 
 /// What a member needs without data, cores and clients.
 const PROCESS_BYTES: u64 = 24 << 20;

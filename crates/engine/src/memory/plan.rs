@@ -17,10 +17,10 @@ const CORES_SHARE: u64 = 16;
 /// The margin is this fraction (1/n) of the limit.
 const MARGIN_SHARE: u64 = 10;
 
-/// Requests, responses and events get at most this much for each core, and for the member. More in
-/// flight would only make the queues for the disk and the peers longer.
-const IN_FLIGHT_BYTES_PER_CORE: u64 = 96 << 20;
-const IN_FLIGHT_BYTES_MAX: u64 = 512 << 20;
+/// The most that requests get, and responses or events. More in flight would only make the queues for
+/// the disk and the peers longer. The bounds of those queues follow from these.
+pub const REQUESTS_BYTES_MAX: u64 = 64 << 20;
+pub const RESPONSES_BYTES_MAX: u64 = 256 << 20;
 
 /// The log entries in memory take up to this many times the threshold for a checkpoint.
 const ENTRIES_PER_THRESHOLD: u64 = 2;
@@ -42,6 +42,9 @@ pub struct MemoryPlan {
     pub cores: u64,
     /// The versions that no checkpoint has yet, and log entries.
     pub writes: u64,
+    /// On a leader, the entries that wait for a slow member, half of them in the kernel. On a follower,
+    /// those that wait for another core.
+    pub peers: u64,
     /// Client connections with their streams and buffers, also those in the kernel.
     pub connections: u64,
     pub requests: u64,
@@ -66,7 +69,6 @@ impl MemoryPlan {
         let left = limit - stored - loans - margin - PROCESS_BYTES;
         let cores_bytes = (u64::from(cores) * CORE_BYTES).min(left / 2);
         let percent = |percent: u64| (left - cores_bytes) / 100 * percent;
-        let in_flight_max = (u64::from(cores) * IN_FLIGHT_BYTES_PER_CORE).min(IN_FLIGHT_BYTES_MAX);
         let plan = MemoryPlan {
             limit,
             stored,
@@ -75,12 +77,13 @@ impl MemoryPlan {
             process: PROCESS_BYTES,
             cores: cores_bytes,
             writes: percent(35),
-            connections: percent(20),
-            requests: percent(6).min(in_flight_max),
-            responses: percent(15).min(in_flight_max),
-            events: percent(6).min(in_flight_max),
-            watchers: percent(10),
-            tokens: percent(3),
+            peers: percent(6),
+            connections: percent(18),
+            requests: percent(6).min(REQUESTS_BYTES_MAX),
+            responses: percent(13).min(RESPONSES_BYTES_MAX),
+            events: percent(6).min(RESPONSES_BYTES_MAX),
+            watchers: percent(9),
+            tokens: percent(2),
             backups: percent(4),
             cache: percent(1),
         };
@@ -90,7 +93,7 @@ impl MemoryPlan {
     }
 
     /// Each consumer's name and budget.
-    pub fn lines(&self) -> [(&'static str, u64); 14] {
+    pub fn lines(&self) -> [(&'static str, u64); 15] {
         [
             ("stored", self.stored),
             ("loans", self.loans),
@@ -98,6 +101,7 @@ impl MemoryPlan {
             ("process", self.process),
             ("cores", self.cores),
             ("writes", self.writes),
+            ("peers", self.peers),
             ("connections", self.connections),
             ("requests", self.requests),
             ("responses", self.responses),

@@ -126,7 +126,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
     client: impl FnOnce(Rc<RequestQueue>, Shared) -> F + Send + 'static,
 ) -> Vec<Result<(), cored_wal::Error>> {
     let cores = u16::try_from(links_setups.len()).expect("a few");
-    let meshes = Mesh::new(cores, CoreMessage::peer_bytes);
+    let meshes = Mesh::new(cores, usize::MAX, CoreMessage::peer_bytes);
     let bell = meshes[0].bell();
     let shutdown = Shutdown::new(cores, move || bell.ring());
     let barrier = Arc::new(Barrier::new(cores));
