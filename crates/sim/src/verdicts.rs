@@ -9,6 +9,7 @@ use std::sync::Arc;
 use cored_engine::request::{
     Error, MemberChange, MemberError, Reply, ReplyBody, Request, TimeToLiveReply,
 };
+use cored_engine::shard::has_range_delete;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::redo::Configuration;
@@ -46,7 +47,9 @@ impl Window<'_> {
                     && self.points.iter().any(|it| it.control.owners.len() >= OWNED_LEASES_MAX)
             }
             // The memory decides what a deletion may have. The world checks that it has been full.
-            Err(Error::Rejected(TxnError::RecordTooLarge)) => true,
+            Err(Error::Rejected(TxnError::RecordTooLarge)) if has_range_delete(self.request) => {
+                true
+            }
             Err(error @ (Error::Rejected(_) | Error::Auth(_) | Error::LeaseExists)) => {
                 self.any_state(|control, at| self.errors(control, at).contains(&Some(*error)))
             }
