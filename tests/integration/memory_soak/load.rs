@@ -204,7 +204,7 @@ fn compact(client: &mut Client) -> Result<(), Failure> {
     client.call("/etcdserverpb.KV/Compact", &pb::CompactionRequest { revision, physical: false })
 }
 
-/// Reads whole backups. A member that is short of memory may cancel one.
+/// Reads whole backups. A full member may cancel one.
 pub fn back_up(soak: &Soak, mut random: Random) {
     loop {
         soak.wait_out(&random_period(&mut random, 10, soak.limit_mib as u64 / 3));

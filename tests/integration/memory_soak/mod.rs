@@ -188,6 +188,7 @@ fn no_member_is_killed_and_honest_clients_are_served() {
     let honest_address = format!("\"{}:", honest::ADDRESS);
     let closed = lines().find(|line| line.contains(CLOSED) && line.contains(&honest_address));
     assert_eq!(closed, None, "an honest client was closed");
+    assert!(lines().any(|line| line.contains(CLOSED)), "no attack has exhausted a budget");
     let backstop = lines().find(|line| line.contains(BACKSTOP));
     assert_eq!(backstop, None, "the budgets did not keep a member within its memory");
 }
