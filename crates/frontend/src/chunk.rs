@@ -104,9 +104,23 @@ impl Chunk {
     }
 }
 
-impl From<Bytes> for Chunk {
-    fn from(bytes: Bytes) -> Chunk {
-        Chunk::plain(bytes)
+/// A chunk on its way to another core. It is not copied, because the copy would count toward no budget.
+pub(crate) struct MovedChunk {
+    head: [u8; FRAME_HEAD_BYTES],
+    head_offset: u8,
+    rest: Bytes,
+    runs: Option<Box<FramedRuns>>,
+}
+
+impl From<Chunk> for MovedChunk {
+    fn from(Chunk { head, head_offset, rest, runs, .. }: Chunk) -> MovedChunk {
+        MovedChunk { head, head_offset, rest, runs }
+    }
+}
+
+impl From<MovedChunk> for Chunk {
+    fn from(MovedChunk { head, head_offset, rest, runs }: MovedChunk) -> Chunk {
+        Chunk { head, head_offset, runs, ..Chunk::plain(rest) }
     }
 }
 

@@ -16,6 +16,7 @@ use cored_proto::Method;
 
 use super::Exchange;
 use crate::body::Body;
+use crate::chunk::MovedChunk;
 use crate::relay::Relay;
 
 /// A connection with more streams stays where it is, because all of them pause together.
@@ -23,7 +24,7 @@ const STREAMS_MAX: usize = 1024;
 
 /// An HTTP/2 connection on its way to another core.
 pub(crate) struct MovedConnection {
-    pub(super) state: Suspended,
+    pub(super) state: Suspended<MovedChunk>,
     pub(super) owner: MovedOwner,
     pub(super) calls: Vec<SuspendedCall>,
 }

@@ -2,18 +2,15 @@
 
 use std::mem::{replace, take};
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 
 use super::{BdpPing, Block, Connection, Expecting, PeerLimits, Side};
 use crate::flood_limit::FloodLimit;
 use crate::hpack::{Decoder, Encoder};
 use crate::stream::{Credit, End, Stream};
 
-/// A connection is not suspended while its streams have more data to send, which would be copied.
-const COPIED_BYTES_MAX: usize = 4 << 20;
-
-/// A connection without its output: what its client has to agree with.
-pub struct Suspended {
+/// A connection without its output: what its client has to agree with. `S` is a stream's unsent data.
+pub struct Suspended<S> {
     limits: PeerLimits,
     partial: Vec<u8>,
     block: Option<Block>,
@@ -27,24 +24,24 @@ pub struct Suspended {
     window: i64,
     stream_window: i64,
     window_offset_max: i64,
-    streams: Vec<SuspendedStream>,
+    streams: Vec<SuspendedStream<S>>,
 }
 
 /// A [`Stream`] whose response has begun and goes on.
-struct SuspendedStream {
+struct SuspendedStream<S> {
     id: u32,
     body: Vec<u8>,
     missing: Option<u64>,
     credit: Credit,
     is_received: bool,
     window_offset: i64,
-    chunk: Option<Bytes>,
+    chunk: Option<S>,
 }
 
-impl SuspendedStream {
-    fn new(id: u32, stream: Stream<impl Buf>) -> SuspendedStream {
+impl<S> SuspendedStream<S> {
+    fn new(id: u32, stream: Stream<impl Into<S>>) -> SuspendedStream<S> {
         let Stream { body, missing, credit, is_received, window_offset, chunk, .. } = stream;
-        let chunk = chunk.map(|mut chunk| chunk.copy_to_bytes(chunk.remaining()));
+        let chunk = chunk.map(Into::into);
         SuspendedStream { id, body, missing, credit, is_received, window_offset, chunk }
     }
 }
@@ -53,12 +50,10 @@ impl<D: Buf> Connection<D> {
     /// Takes the state of an established connection that is not shutting down, and whose streams are
     /// all in the middle of a response. Afterwards, only its output may be used. That must be sent
     /// before the output of the resumed connection.
-    pub fn suspend(&mut self) -> Option<Suspended> {
+    pub fn suspend<S: From<D>>(&mut self) -> Option<Suspended<S>> {
         let is_responding =
             |it: &Stream<D>| it.is_responded && !it.is_ignored && matches!(it.end, End::Open);
-        let chunks = self.streams.values().filter_map(|stream| stream.chunk.as_ref());
-        let can_move = self.streams.values().all(is_responding)
-            && chunks.map(Buf::remaining).sum::<usize>() <= COPIED_BYTES_MAX;
+        let can_move = self.streams.values().all(is_responding);
         let is_serving = self.expecting == Expecting::Anything && self.goaway_acked.is_none();
         if !can_move || !is_serving {
             return None;
@@ -85,9 +80,9 @@ impl<D: Buf> Connection<D> {
     }
 
     /// Continues a suspended connection.
-    pub fn resume(state: Suspended) -> Connection<D>
+    pub fn resume<S>(state: Suspended<S>) -> Connection<D>
     where
-        D: From<Bytes>,
+        D: From<S>,
     {
         let mut connection = Connection {
             expecting: Expecting::Anything,
