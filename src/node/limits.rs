@@ -63,7 +63,7 @@ pub(super) fn check(cores: u16) -> Result<Machine, Failure> {
         tracing::warn!(
             cores,
             cores_max,
-            "--cores is high for the memory limit, which leaves less for clients"
+            "--cores is high for the memory limit, which leaves less for data and clients"
         );
     }
     let nofile = raise(Resource::Nofile);

@@ -516,7 +516,7 @@ pub const FLAGS: &[Flag] = &[
         "0",
         Form::Count,
         "Number of cores to use, each with its own thread and WAL; 0 for all available CPUs, up to\n\
-         the cgroup's CPU quota (rounded down), the lanes, and one per 48 MiB of memory. Threads are\n\
+         the cgroup's CPU quota (rounded down), the lanes, and one per 64 MiB of memory. Threads are\n\
          pinned only if there is one for each CPU and no lower quota.",
     ),
     own(

@@ -70,10 +70,13 @@ impl Memory {
         self.versions_bytes_max.saturating_mul(VERSIONS_PER_THRESHOLD)
     }
 
-    /// Whether the new versions exceed their budget, and also what the stored data leaves unused.
+    /// Whether the new versions exceed their budget, and also half of what the stored data leaves
+    /// unused. The connections may borrow the other half.
     pub(crate) fn overflows(&self, stored_bytes: u64, versions_bytes: u64) -> bool {
-        memory_to_start(stored_bytes.min(self.stored_bytes_max), versions_bytes)
-            > memory_to_start(self.stored_bytes_max, self.versions_budget_bytes())
+        let stored_bytes = stored_bytes.min(self.stored_bytes_max);
+        let allowed_bytes = stored_bytes.midpoint(self.stored_bytes_max);
+        memory_to_start(stored_bytes, versions_bytes)
+            > memory_to_start(allowed_bytes, self.versions_budget_bytes())
     }
 
     /// Whether the member could hardly start with any more data.

@@ -9,9 +9,10 @@ const LIMIT_BYTES_MIN: u64 = 64 << 20;
 const WORKING_BYTES: u64 = 48 << 20;
 
 /// A busy core's executor, buffers and allocator pages, as measured.
-const CORE_BYTES: u64 = 3 << 20;
+const CORE_BYTES: u64 = 4 << 20;
 
-/// By default, the cores take at most this fraction (1/n) of the limit.
+/// By default, the cores take at most this fraction (1/n) of the limit. The stored data pays half of
+/// any more.
 const CORES_SHARE: u64 = 16;
 
 /// The margin is this fraction (1/n) of the limit.
@@ -63,12 +64,14 @@ pub struct MemoryPlan {
 impl MemoryPlan {
     pub fn new(limit_bytes: u64, cores: u16) -> MemoryPlan {
         let limit = limit_bytes.max(LIMIT_BYTES_MIN);
-        let stored = (limit - WORKING_BYTES) / 2;
+        // No plan has room for more cores than this. The member warns of them.
+        let cores_bytes = (u64::from(cores) * CORE_BYTES).min(limit / 4);
+        let extra_cores_bytes = cores_bytes.saturating_sub(limit / CORES_SHARE);
+        let stored = (limit - WORKING_BYTES - extra_cores_bytes) / 2;
         let loans = loan_bytes(stored);
         let margin = limit / MARGIN_SHARE;
-        let left = limit - stored - loans - margin - PROCESS_BYTES;
-        let cores_bytes = (u64::from(cores) * CORE_BYTES).min(left / 2);
-        let percent = |percent: u64| (left - cores_bytes) / 100 * percent;
+        let left = limit - stored - loans - margin - PROCESS_BYTES - cores_bytes;
+        let percent = |percent: u64| left / 100 * percent;
         let plan = MemoryPlan {
             limit,
             stored,
@@ -118,7 +121,7 @@ impl MemoryPlan {
         (limit_bytes / CORES_SHARE / CORE_BYTES).max(1)
     }
 
-    /// The least limit whose budget for stored data is `stored_bytes`.
+    /// The least limit whose budget for stored data is `stored_bytes`, with the default cores.
     pub fn limit_for(stored_bytes: u64) -> u64 {
         WORKING_BYTES + 2 * stored_bytes
     }
@@ -153,7 +156,9 @@ mod tests {
     fn the_budgets_fit_in_every_limit_with_any_number_of_cores() {
         for plan in plans() {
             assert!(plan.lines().iter().all(|(_, bytes)| *bytes > 0), "{plan:?}");
-            assert_eq!(MemoryPlan::limit_for(plan.stored), plan.limit / 2 * 2);
+            let default =
+                MemoryPlan::new(plan.limit, MemoryPlan::cores_max(plan.limit).min(1024) as u16);
+            assert_eq!(MemoryPlan::limit_for(default.stored), plan.limit / 2 * 2);
         }
     }
 
@@ -170,6 +175,6 @@ mod tests {
 
     #[test]
     fn a_small_member_uses_few_cores() {
-        assert_eq!([0, 256, 2048].map(|mib| MemoryPlan::cores_max(mib << 20)), [1, 5, 42]);
+        assert_eq!([0, 256, 2048].map(|mib| MemoryPlan::cores_max(mib << 20)), [1, 4, 32]);
     }
 }
