@@ -455,6 +455,7 @@ impl RequestQueue {
         if let Some(queue) = self.streams.borrow_mut().get_mut(&id) {
             queue.unread.add(responses.len_bytes());
             queue.responses.push_back(responses);
+            queue.unread.charge_queue(&queue.responses);
             if let Some(waker) = queue.waker.take() {
                 waker.wake();
             }

@@ -11,6 +11,7 @@ use cored_store::auth::Principal;
 use cored_store::watch::{MessageRun, StreamId, SuspendedStream, WatchInput};
 
 use super::{RequestQueue, UNREPORTED_BYTES_MAX, WATCH_BATCH_MAX};
+use crate::shares::Charge;
 use crate::shares::response_memory::Account;
 use crate::status::Status;
 use crate::stream::{KEPT_RUNS, register};
@@ -99,6 +100,7 @@ impl WatchStream {
         let queue = streams.get_mut(&self.id).expect("open until it is dropped");
         queue.unread.add(unread_bytes);
         queue.responses = responses;
+        queue.unread.charge_queue(&queue.responses);
         let input = (self.id, WatchInput::Resume { state, unread_bytes });
         self.queue.push(|inbox| inbox.watch.push(input));
     }
@@ -118,6 +120,7 @@ impl WatchStream {
             None if let Some(error) = queue.error => Poll::Ready(Err(error.into())),
             None => {
                 queue.responses.shrink_to(KEPT_RUNS);
+                queue.unread.charge_queue(&queue.responses);
                 register(&mut queue.waker, cx);
                 Poll::Pending
             }
@@ -151,11 +154,21 @@ impl Drop for WatchStream {
 pub(super) struct UnreadEvents {
     account: Account,
     bytes: usize,
+    /// For their queue. Small responses that many streams share take less than their entries.
+    queue: Option<Charge>,
 }
 
 impl UnreadEvents {
     pub(super) fn new(account: &Account) -> UnreadEvents {
-        UnreadEvents { account: account.clone(), bytes: 0 }
+        let queue = account.share().map(|share| share.accounts.connections.charge());
+        UnreadEvents { account: account.clone(), bytes: 0, queue }
+    }
+
+    /// Call after the queue has grown or shrunk. A short one counts with its stream.
+    pub(super) fn charge_queue(&mut self, responses: &VecDeque<MessageRun>) {
+        if let Some(charge) = &mut self.queue {
+            charge.set(responses.capacity().saturating_sub(KEPT_RUNS) * size_of::<MessageRun>());
+        }
     }
 
     pub(super) fn add(&mut self, bytes: usize) {
