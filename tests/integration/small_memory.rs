@@ -2,6 +2,7 @@
 //! The tests need permission to create a cgroup, which root usually has, and are skipped otherwise.
 
 use std::fs;
+use std::io::Write as _;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -18,6 +19,8 @@ use crate::common::workload::{self, PUT};
 use crate::common::{Http, Process, Server};
 use crate::memory_soak::BACKSTOP;
 use cored_store::format_version::Release;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -283,8 +286,17 @@ fn large_puts_beyond_the_share_of_their_connection_wait() {
     };
     let server = Server::start_with(|command| cgroup.add(command));
     let put = workload::put("key", &"v".repeat(1_000_000)).encode_to_vec();
-    let put = Arc::new(Request::new(PUT, &put));
-    let port = server.port();
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+    gzip.write_all(&put).expect("memory");
+    let mut compressed = Request::raw(PUT, grpc::frame(1, &gzip.finish().expect("memory")));
+    compressed.headers.push(("grpc-encoding", "gzip"));
+    send_100_at_a_time(server.port(), Request::new(PUT, &put));
+    send_100_at_a_time(server.port(), compressed);
+    assert!(!server.process.output.text().contains(BACKSTOP));
+}
+
+fn send_100_at_a_time(port: u16, put: Request<'static>) {
+    let put = Arc::new(put);
     grpc::runtime().block_on(async {
         let connection = grpc::connect(port).await.expect("a connection");
         let mut calls = JoinSet::new();
@@ -298,7 +310,6 @@ fn large_puts_beyond_the_share_of_their_connection_wait() {
             assert_eq!(reply.code, 0, "{}", reply.text);
         }
     });
-    assert!(!server.process.output.text().contains(BACKSTOP));
 }
 
 #[test]

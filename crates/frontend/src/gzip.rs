@@ -54,9 +54,12 @@ pub(super) async fn inflate(
     len_max: usize,
     held: &mut PartialRequest,
 ) -> Result<Bytes, Status> {
-    let mut decoder = GzDecoder::new(Vec::new());
+    // A message ends with its decompressed size (RFC 1952), so it can wait for memory while it is small.
+    let announced = message.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
+    let capacity = announced.min(len_max);
+    held.reserve(DECODER_BYTES + message.len() + capacity, message.len()).await?;
+    let mut decoder = GzDecoder::new(Vec::with_capacity(capacity));
     let mut slice_start = Instant::now();
-    held.reserve(DECODER_BYTES + message.len(), message.len()).await?;
     for step in message.chunks(STEP_BYTES.min(1 + len_max / 128)) {
         let before = decoder.get_ref().capacity();
         if decoder.write_all(step).is_err() {
