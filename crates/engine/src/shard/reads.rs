@@ -11,7 +11,6 @@
 use bytes::{BufMut, BytesMut};
 use cored_proto::etcdserverpb as pb;
 use cored_store::mvcc::{VersionId, VersionRef};
-use cored_store::redo::CHUNK_BYTES;
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, RowOrder};
 use cored_store::types::{KeyRange, Revision};
@@ -357,9 +356,8 @@ impl Shard {
                 revision_events = 0;
             }
             // A full reply normally ends between two revisions. It ends within a revision only if
-            // that revision alone reaches the key limit, or if the reply exceeds the byte limit by
-            // more than four times `CHUNK_BYTES`.
-            let is_large = revision_events >= limits.keys || bytes > limits.bytes + 4 * CHUNK_BYTES;
+            // that revision alone reaches the key limit, or if the reply has twice the byte limit.
+            let is_large = revision_events >= limits.keys || bytes / 2 > limits.bytes;
             let is_full = count >= limits.keys || bytes > limits.bytes;
             if is_large || (is_full && revision_events == 0) {
                 return false;

@@ -231,10 +231,14 @@ impl Hub {
         else {
             unreachable!("a watcher that leaves this phase is renumbered")
         };
-        self.pins.release(index);
         let watermark = self.watermark;
         let (mut due, later): (Vec<Event>, Vec<Event>) =
             held.into_iter().chain(events).partition(|event| event.revision <= watermark);
+        let due_bytes = due.iter().map(Event::bytes).sum();
+        if due_bytes > 0 && !self.shares.has_room(self.account_of(index), due_bytes) {
+            return self.read_again(index, self.watchers.get(index).next, out);
+        }
+        self.pins.release(index);
         due.sort_by_key(Event::id);
         self.send_events(index, &due, watermark, out);
         for event in later {
