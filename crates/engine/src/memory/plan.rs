@@ -41,6 +41,8 @@ pub struct MemoryPlan {
     pub margin: u64,
     pub process: u64,
     pub cores: u64,
+    /// The free blocks in the allocator's pages, and what it rounds up.
+    pub fragmentation: u64,
     /// The versions that no checkpoint has yet, and log entries.
     pub writes: u64,
     /// On a leader, the entries that wait for a slow member, half of them in the kernel. On a follower,
@@ -79,15 +81,16 @@ impl MemoryPlan {
             margin,
             process: PROCESS_BYTES,
             cores: cores_bytes,
-            writes: percent(35),
-            peers: percent(6),
-            connections: percent(18),
+            fragmentation: percent(10),
+            writes: percent(32),
+            peers: percent(5),
+            connections: percent(16),
             requests: percent(6).min(REQUESTS_BYTES_MAX),
-            responses: percent(13).min(RESPONSES_BYTES_MAX),
-            events: percent(6).min(RESPONSES_BYTES_MAX),
+            responses: percent(11).min(RESPONSES_BYTES_MAX),
+            events: percent(5).min(RESPONSES_BYTES_MAX),
             watchers: percent(9),
             tokens: percent(2),
-            backups: percent(4),
+            backups: percent(3),
             cache: percent(1),
         };
         let sum: u64 = plan.lines().iter().map(|(_, bytes)| bytes).sum();
@@ -96,13 +99,14 @@ impl MemoryPlan {
     }
 
     /// Each consumer's name and budget.
-    pub fn lines(&self) -> [(&'static str, u64); 15] {
+    pub fn lines(&self) -> [(&'static str, u64); 16] {
         [
             ("stored", self.stored),
             ("loans", self.loans),
             ("margin", self.margin),
             ("process", self.process),
             ("cores", self.cores),
+            ("fragmentation", self.fragmentation),
             ("writes", self.writes),
             ("peers", self.peers),
             ("connections", self.connections),

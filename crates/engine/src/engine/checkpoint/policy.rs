@@ -241,7 +241,8 @@ impl Policy {
     /// unused, so the new versions must not. They do not wait for a checkpoint that has failed: the disk
     /// may be full, and deleting is the way to free it.
     pub fn holds_deletions(&self) -> bool {
-        !self.has_failed && self.pending_memory_bytes() > self.memory.versions_budget_bytes()
+        !self.has_failed
+            && !self.memory.has_room_to_delete(self.stored_bytes(), self.pending_memory_bytes())
     }
 
     /// Whether all writes must wait for the checkpoint.
