@@ -181,7 +181,9 @@ class Volume:
     def __init__(self):
         self.is_version_1 = os.path.isdir("/sys/fs/cgroup/blkio")
         self.group = pathlib.Path(tempfile.mkdtemp(prefix="cored-", dir="/sys/fs/cgroup" + "/blkio" * self.is_version_1))
-        self.wrapper = ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', str(self.group)]
+        # A real volume tells its guest nothing, so an empty directory hides the limits.
+        enter = 'echo $$ > "$0/cgroup.procs" && mount -t tmpfs none "$0" && exec "$@"'
+        self.wrapper = ["unshare", "--mount", "sh", "-c", enter, str(self.group)]
         number = os.stat(".").st_dev
         device = pathlib.Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
         # A partition cannot be limited.

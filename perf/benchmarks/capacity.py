@@ -141,7 +141,8 @@ def next_nodes(server, runs, options):
 def text(results, margins, options, report):
     body = (
         f"The [`k8s-cluster` preset](../README.md#the-load-generator) with a compaction interval of {options.interval:g} s, on "
-        f"volumes of {BYTES_PER_S / 1e6:g} MB/s. The capacity is the largest number of nodes without failures, and with a p99 "
+        f"volumes of {BYTES_PER_S / 1e6:g} MB/s, limited by cgroups that the servers cannot see. "
+        "The capacity is the largest number of nodes without failures, and with a p99 "
         f"below {WRITE_P99_MS} ms for writes and {PAGE_P99_MS:,} ms for pages. Latencies count from when a request was due. "
         f"All members and the load generator share the {CPUS} CPUs and one device. Each figure comes from one run.\n"
     )

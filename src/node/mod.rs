@@ -394,8 +394,6 @@ fn start_cores(
     reserve: DiskReserve,
     events: Sender<Event>,
 ) -> Result<(), Failure> {
-    cored_disk::pacing::watch_limits(&shared.config.data_dir, &shared.config.wal_dir)
-        .map_err(system("start the thread that reads the disk's limits"))?;
     conditions::start(shared).map_err(system("start the threads that watch the member"))?;
     let mut background = Some(background);
     let cores = logs.into_cores(&executor::engine_settings(shared)).into_iter();

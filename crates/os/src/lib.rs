@@ -7,12 +7,10 @@
 
 mod cgroups;
 mod clock;
-mod disk_limits;
 mod machine;
 mod memory;
 
 pub use clock::{Clock, monotonic_ns, timestamp, unix_ms};
-pub use disk_limits::{WriteLimits, WriteLimitsMeter};
 pub use machine::{allow_huge_pages, cpus, kernel, raise};
 pub use memory::{MemoryMeter, MemoryUse, memory_bytes};
 pub use rustix::process::Resource;

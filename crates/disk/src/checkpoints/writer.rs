@@ -58,9 +58,10 @@ impl Throttle {
     /// Call after each unit of work. Sleeps in proportion to its duration, unless throttling is
     /// disabled. `percent` is the build's progress, below 100.
     pub fn pause(&mut self, percent: u8) {
-        if self.hurry.is_on(percent) {
+        if self.hurry.is_on(99) {
+            // It should be complete already.
             pacing::hurry_files();
-        } else {
+        } else if !self.hurry.is_on(percent) {
             thread::sleep(self.began.elapsed() * PAUSE_FACTOR);
         }
         self.began = Instant::now();

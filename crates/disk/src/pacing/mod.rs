@@ -1,50 +1,28 @@
-//! Keeps a member's writes below the limits that a cgroup puts on its disk.
+//! Spaces a member's writes, so that they stay below a limit of its disk.
 //!
-//! A cgroup lets a period's writes through at full speed, and then stalls all of them until the period
-//! ends. Unpaced, most writes wait for most of a period. So the limits are divided:
+//! Many volumes let a period's writes through at full speed, and then stall all of them until the period
+//! ends. A log writes as often as it can, so most records would wait for most of a period. No volume
+//! announces its limit, so `congestion` infers an interval from the latencies of the logs' writes.
 //!
-//! ```text
-//!                         usually  while a checkpoint must hurry
-//! operations of the logs  55 %     30 %   they wait between writes, so their groups are larger
-//! operations of files     30 %     55 %   of checkpoints, and to create and remove segments
-//! bandwidth of files      60 %     75 %   the logs do not wait for the bandwidth
-//! ```
-//!
-//! The limits are read from the kernel, and never inferred from stalls: a member's own syncs cause
-//! periodic ones too. Nothing waits on any other disk, however slow it is, and a single client never
-//! waits. Files wait only while a log is being written.
+//! All writes to a disk share that interval. Logs wait for their turn, so that their groups are larger.
+//! Files get at most every second turn: checkpoints, and the creation and removal of segments. A single
+//! client never waits, and files wait only while a log is being written.
+
+mod congestion;
 
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{LazyLock, Mutex};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
-use cored_os::{WriteLimits, WriteLimitsMeter};
+use congestion::{CongestionControl, WINDOW, Window};
 
-/// Fractions of a disk's limits.
-struct Shares {
-    log_operations: f64,
-    file_writes: f64,
-    file_bandwidth: f64,
-}
-
-const USUAL: Shares = Shares { log_operations: 0.55, file_writes: 0.3, file_bandwidth: 0.6 };
-const HURRIED: Shares = Shares { log_operations: 0.3, file_writes: 0.55, file_bandwidth: 0.75 };
-
-/// A hurry lasts this long, unless it is renewed.
-const HURRY_KEPT: Duration = Duration::from_millis(250);
-
-/// The size of a checkpoint's writes. A larger one may be split.
-const OPERATION_BYTES: usize = 256 << 10;
-
-/// How often the limits are read.
-const LIMITS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Files do not wait if no log has been written for this long.
-const LOG_IDLE: Duration = Duration::from_secs(1);
+/// A disk *stalls* if it completes no write for this long, plus four times its best recent latency.
+/// Shorter delays also come from the CPU's scheduler.
+const STALL_NS: u64 = 8_000_000;
 
 /// A log has a single client if no record has queued behind any of this many writes.
 const LONE_WRITES: u32 = 16;
@@ -53,97 +31,64 @@ const LONE_WRITES: u32 = 16;
 static DATA_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
 static LOG_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
 
-/// Gives files the larger shares for a moment. Clients would otherwise be throttled for a checkpoint
-/// that has fallen behind.
+/// Lets files write at full speed for a moment, because clients wait for the checkpoint.
 pub(crate) fn hurry_files() {
     DATA_DISK.hurry(Instant::now());
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FileOperation {
-    Write,
-    Sync,
-}
-
-/// Blocks until the data directory's disk has room for an operation on `bytes`.
-pub(crate) fn wait_for_turn(operation: FileOperation, bytes: usize) {
+/// Blocks until a file may be written to the data directory's disk.
+pub(crate) fn wait_for_turn() {
     let now = Instant::now();
-    let wait = DATA_DISK.reserve_file(operation, bytes, now) - now;
-    if !wait.is_zero() {
-        thread::sleep(wait);
+    if let Some(turn) = DATA_DISK.reserve_file(now) {
+        thread::sleep(turn - now);
     }
 }
 
-/// Starts a thread that keeps the pacers of both directories up to date with their limits.
-pub fn watch_limits(data_dir: &Path, wal_dir: &Path) -> io::Result<()> {
-    let mut disks = vec![(&*DATA_DISK, WriteLimitsMeter::open(data_dir))];
-    if !is_same_device(data_dir, wal_dir) {
-        disks.push((&*LOG_DISK, WriteLimitsMeter::open(wal_dir)));
-    }
-    let watch = move || {
-        loop {
-            for (disk, meter) in &disks {
-                disk.set_limits(meter.as_ref().map(WriteLimitsMeter::measure).unwrap_or_default());
-            }
-            thread::sleep(LIMITS_INTERVAL);
-        }
-    };
-    thread::Builder::new().name("disk-limits".into()).spawn(watch).map(drop)
-}
-
-fn is_same_device(first: &Path, second: &Path) -> bool {
-    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-    device(first) == device(second)
-}
-
-/// The limits of one disk, shared by all threads. Times are in nanoseconds since `epoch`.
+/// The pace of one disk, shared by all threads. Times are in nanoseconds since `epoch`.
 #[derive(Debug)]
 pub struct DiskPacer {
     epoch: Instant,
-    /// The limit on the bytes per second, or 0.
-    bandwidth: AtomicU64,
-    /// The time per operation and per durable write at the limit, or 0.
-    operation_ns: AtomicU64,
-    durable_write_ns: AtomicU64,
-    /// Until when a checkpoint is in a hurry.
+    /// The least time between two writes, or 0.
+    interval_ns: AtomicU64,
+    /// The next free turn, and the next one that a file may take.
+    turn_ns: AtomicU64,
+    file_turn_ns: AtomicU64,
+    /// Until when files do not wait.
     hurried_ns: AtomicU64,
-    /// Until when each share is used up.
-    log_ns: AtomicU64,
-    files_ns: AtomicU64,
+    /// When a log's write has last completed.
+    completed_ns: AtomicU64,
+    window: OpenWindow,
+    /// Nobody waits for this lock: whoever holds it is closing the window.
+    control: Mutex<CongestionControl>,
+}
+
+/// The [`Window`] that is being measured.
+#[derive(Debug, Default)]
+struct OpenWindow {
+    began_ns: AtomicU64,
+    stalled_ns: AtomicU64,
+    writes: AtomicU32,
+    best_latency_ns: AtomicU64,
 }
 
 impl DiskPacer {
     fn new(epoch: Instant) -> DiskPacer {
         DiskPacer {
             epoch,
-            bandwidth: AtomicU64::new(0),
-            operation_ns: AtomicU64::new(0),
-            durable_write_ns: AtomicU64::new(0),
+            interval_ns: AtomicU64::new(0),
+            turn_ns: AtomicU64::new(0),
+            file_turn_ns: AtomicU64::new(0),
             hurried_ns: AtomicU64::new(0),
-            log_ns: AtomicU64::new(0),
-            files_ns: AtomicU64::new(0),
+            completed_ns: AtomicU64::new(0),
+            window: OpenWindow::default(),
+            control: Mutex::default(),
         }
     }
 
     /// The pacer of the disk that has `wal_dir`.
     pub fn of_logs(data_dir: &Path, wal_dir: &Path) -> &'static DiskPacer {
-        if is_same_device(data_dir, wal_dir) { &DATA_DISK } else { &LOG_DISK }
-    }
-
-    fn set_limits(&self, limits: WriteLimits) {
-        let WriteLimits { operations_per_s, bytes_per_s, needs_flush } = limits;
-        let operation_ns = operations_per_s.map_or(0, |per_s| 1_000_000_000 / per_s);
-        let bandwidth = bytes_per_s.unwrap_or(0);
-        self.durable_write_ns.store(operation_ns * (1 + u64::from(needs_flush)), Relaxed);
-        let before_ns = self.operation_ns.swap(operation_ns, Relaxed);
-        let before_bandwidth = self.bandwidth.swap(bandwidth, Relaxed);
-        if (before_ns, before_bandwidth) != (operation_ns, bandwidth) {
-            tracing::info!(operations_per_s, bytes_per_s, "pacing writes by the cgroup's limits");
-        }
-    }
-
-    fn is_limited(&self) -> bool {
-        self.operation_ns.load(Relaxed) > 0 || self.bandwidth.load(Relaxed) > 0
+        let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+        if device(data_dir) == device(wal_dir) { &DATA_DISK } else { &LOG_DISK }
     }
 
     fn ns_at(&self, at: Instant) -> u64 {
@@ -155,51 +100,75 @@ impl DiskPacer {
     }
 
     fn hurry(&self, now: Instant) {
-        self.hurried_ns.store(self.ns_at(now + HURRY_KEPT), Relaxed);
+        self.hurried_ns.store(self.ns_at(now + WINDOW), Relaxed);
     }
 
-    fn shares(&self, now: Instant) -> Shares {
-        if now < self.time_at(&self.hurried_ns) { HURRIED } else { USUAL }
-    }
-
-    /// Uses a share for `length`, from now or from when it is free. Returns the start.
-    fn take(&self, until_ns: &AtomicU64, length: Duration, now: Instant) -> Instant {
+    /// Takes a turn of `length_ns`, from now or from `free_ns`. Returns its start.
+    fn take(&self, free_ns: &AtomicU64, length_ns: u64, now: Instant) -> Instant {
         let now_ns = self.ns_at(now);
-        let extend = |ns: u64| Some(ns.max(now_ns) + length.as_nanos() as u64);
-        let before_ns = until_ns.fetch_update(Relaxed, Relaxed, extend).expect("it always updates");
+        let extend = |ns: u64| Some(ns.max(now_ns) + length_ns);
+        let before_ns = free_ns.fetch_update(Relaxed, Relaxed, extend).expect("it always updates");
         self.epoch + Duration::from_nanos(before_ns.max(now_ns))
     }
 
-    /// Returns when an operation on a file may start.
-    fn reserve_file(&self, operation: FileOperation, bytes: usize, now: Instant) -> Instant {
-        let has_active_log = now < self.time_at(&self.log_ns) + LOG_IDLE;
-        if !self.is_limited() || !has_active_log {
-            return now;
+    /// Accounts for a write to a file. Returns when it may start, or `None` if it need not wait.
+    fn reserve_file(&self, now: Instant) -> Option<Instant> {
+        self.window.writes.fetch_add(1, Relaxed);
+        let interval_ns = self.interval_ns.load(Relaxed);
+        let has_active_log = now < self.time_at(&self.completed_ns) + WINDOW;
+        if interval_ns == 0 || !has_active_log || now < self.time_at(&self.hurried_ns) {
+            return None;
         }
-        let operations = match operation {
-            FileOperation::Write => bytes.div_ceil(OPERATION_BYTES).max(1) as u32,
-            // It writes the journal, commits that, and flushes the disk's cache.
-            FileOperation::Sync => 3,
-        };
-        let length = Duration::from_nanos(self.operation_ns.load(Relaxed)) * operations;
-        let transfer_ns = (bytes as u64 * 1_000_000_000).checked_div(self.bandwidth.load(Relaxed));
-        let transfer = Duration::from_nanos(transfer_ns.unwrap_or(0));
-        let shares = self.shares(now);
-        let of_shares =
-            length.div_f64(shares.file_writes).max(transfer.div_f64(shares.file_bandwidth));
-        self.take(&self.files_ns, of_shares, now)
+        self.take(&self.turn_ns, interval_ns, now);
+        Some(self.take(&self.file_turn_ns, 2 * interval_ns, now))
     }
 
     /// Accounts for a log's write that has just started. Returns when its next one may, or `None`
     /// if that need not wait.
     fn reserve_log(&self, now: Instant) -> Option<Instant> {
-        if !self.is_limited() {
+        let interval_ns = self.interval_ns.load(Relaxed);
+        if interval_ns == 0 {
             return None;
         }
-        let length = Duration::from_nanos(self.durable_write_ns.load(Relaxed));
-        let of_share = length.div_f64(self.shares(now).log_operations);
-        let start = self.take(&self.log_ns, of_share, now);
-        (!length.is_zero()).then_some(start + of_share)
+        Some(self.take(&self.turn_ns, interval_ns, now) + Duration::from_nanos(interval_ns))
+    }
+
+    /// Records a log's write that has just completed.
+    fn observe(&self, latency: Duration, now: Instant) {
+        let OpenWindow { began_ns, stalled_ns, writes, best_latency_ns } = &self.window;
+        let now_ns = self.ns_at(now);
+        let latency_ns = latency.as_nanos() as u64;
+        let best_ns = best_latency_ns.fetch_min(latency_ns, Relaxed).min(latency_ns);
+        // A stall counts once, however many logs it delays.
+        let silent_ns = now_ns.saturating_sub(self.completed_ns.fetch_max(now_ns, Relaxed));
+        let waited_ns = latency_ns.min(silent_ns);
+        if waited_ns >= STALL_NS + 4 * best_ns {
+            stalled_ns.fetch_add(waited_ns, Relaxed);
+        }
+        writes.fetch_add(1, Relaxed);
+        if now_ns >= began_ns.load(Relaxed) + WINDOW.as_nanos() as u64 {
+            self.close_window(now);
+        }
+    }
+
+    #[cold]
+    fn close_window(&self, now: Instant) {
+        let Ok(mut control) = self.control.try_lock() else { return };
+        let OpenWindow { began_ns, stalled_ns, writes, best_latency_ns } = &self.window;
+        let length = now - self.time_at(began_ns);
+        // Another core may just have closed it.
+        if length < WINDOW {
+            return;
+        }
+        began_ns.store(self.ns_at(now), Relaxed);
+        best_latency_ns.store(u64::MAX, Relaxed);
+        let stalled = Duration::from_nanos(stalled_ns.swap(0, Relaxed));
+        control.observe(Window { length, stalled, writes: writes.swap(0, Relaxed) });
+        let interval = control.interval();
+        self.interval_ns.store(interval.as_nanos() as u64, Relaxed);
+        if !stalled.is_zero() {
+            tracing::debug!(?stalled, ?length, ?interval, "writes to the disk have stalled");
+        }
     }
 }
 
@@ -209,7 +178,7 @@ pub struct LogPacer<'a> {
     disk: &'a DiskPacer,
     /// When the writes in flight started.
     in_flight: VecDeque<Instant>,
-    /// Set until the log's share has room for another write.
+    /// Set until the log's next turn.
     next_write: Option<Instant>,
     /// Likewise for the next step that creates or removes a segment.
     next_job_step: Option<Instant>,
@@ -277,16 +246,17 @@ impl<'a> LogPacer<'a> {
 
     /// Each step counts as a full write, because most of them fill a new segment with zeros.
     pub fn job_step_started(&mut self, now: Instant) {
-        if self.next_job_step.is_none() && self.disk.is_limited() {
+        if self.next_job_step.is_none() {
             // Even if that is now, one step must not start the next before it has been accounted for.
-            let next = self.disk.reserve_file(FileOperation::Write, OPERATION_BYTES, now);
-            self.next_job_step = Some(next);
+            self.next_job_step = self.disk.reserve_file(now);
         }
     }
 
     /// Returns how long the oldest write has taken.
     pub fn write_finished(&mut self, now: Instant) -> Option<Duration> {
-        self.in_flight.pop_front().map(|began| now - began)
+        let latency = now - self.in_flight.pop_front()?;
+        self.disk.observe(latency, now);
+        Some(latency)
     }
 }
 

@@ -6,12 +6,29 @@ const STEP_US: u64 = 100;
 const OPERATION_US: u64 = 300;
 const PERIOD_US: u64 = 100_000;
 const SECOND: u64 = 1_000_000;
-const SECONDS: u64 = 10;
-const SMALL_BYTES: usize = 4096;
+const SECONDS: u64 = 100;
+const SMALL_BYTES: u64 = 4096;
+const FILE_BYTES: u64 = 256 << 10;
+const BYTES_PER_S: u64 = 125_000_000;
 
-fn limits(operations_per_s: u64) -> WriteLimits {
-    let operations_per_s = Some(operations_per_s);
-    WriteLimits { operations_per_s, bytes_per_s: Some(125_000_000), needs_flush: false }
+/// How a disk delays writes. Rates are in operations per second.
+#[derive(Clone, Copy, Debug)]
+enum Limit {
+    None,
+    /// Each period admits its share of the rate and of the bandwidth, as in a cgroup.
+    Periodic(u64),
+    /// A token bucket that starts with `credits`. A write that finds it empty waits for a multiple of
+    /// `refill_us`.
+    Bucket {
+        per_s: u64,
+        credits: u64,
+        refill_us: u64,
+    },
+    /// The disk stalls at the start of each period, whatever is written.
+    Noise {
+        period_us: u64,
+        stall_us: u64,
+    },
 }
 
 #[derive(Clone, Copy)]
@@ -19,13 +36,11 @@ struct Load {
     logs: usize,
     /// A record arrives at each log this often. With `None`, it arrives once the last one is durable.
     interval_us: Option<u64>,
-    /// The size of a checkpoint's writes, if one is being written.
-    checkpoint_bytes: Option<usize>,
-    is_hurried: bool,
+    /// Whether a checkpoint is written during every second period of five seconds.
+    has_checkpoints: bool,
 }
 
-const CLIENTS: Load =
-    Load { logs: 1, interval_us: Some(200), checkpoint_bytes: None, is_hurried: false };
+const CLIENTS: Load = Load { logs: 1, interval_us: Some(200), has_checkpoints: false };
 
 #[derive(Default)]
 struct Outcome {
@@ -36,38 +51,52 @@ struct Outcome {
 }
 
 impl Outcome {
-    fn p99_ms(&self) -> u64 {
-        let mut latencies = self.latencies_us.clone();
-        latencies.sort_unstable();
-        latencies[latencies.len() * 99 / 100] / 1000
+    fn percentile_us(&mut self, percent: usize) -> u64 {
+        let rank = self.latencies_us.len() * percent / 100;
+        *self.latencies_us.select_nth_unstable(rank).1
     }
 }
 
 struct Device {
-    limits: WriteLimits,
-    /// The period in which operations are being admitted, and how many it has had.
-    period: u64,
+    limit: Limit,
+    /// When the latest write was admitted.
+    admitted_us: u64,
+    /// The writes of the current period, or the tokens taken from the bucket or lost by its overflow.
     used: u64,
     used_bytes: u64,
 }
 
 impl Device {
-    /// Returns when an operation that starts now completes.
-    fn submit(&mut self, now_us: u64, bytes: usize) -> u64 {
-        let per_s = self.limits.operations_per_s.unwrap_or(u64::MAX);
-        let bytes_per_s = self.limits.bytes_per_s.unwrap_or(u64::MAX);
-        let periods_per_s = SECOND / PERIOD_US;
-        let is_used_up =
-            self.used >= per_s / periods_per_s || self.used_bytes >= bytes_per_s / periods_per_s;
-        let period = (now_us / PERIOD_US).max(self.period + u64::from(is_used_up));
-        if period > self.period {
-            self.period = period;
-            self.used = 0;
-            self.used_bytes = 0;
+    /// Returns when a write that starts now completes.
+    fn submit(&mut self, now_us: u64, bytes: u64) -> u64 {
+        let mut at_us = now_us.max(self.admitted_us);
+        match self.limit {
+            Limit::None => {}
+            Limit::Periodic(per_s) => {
+                let periods = SECOND / PERIOD_US;
+                let next_us = (self.admitted_us + 1).next_multiple_of(PERIOD_US);
+                let is_used_up =
+                    self.used >= per_s / periods || self.used_bytes >= BYTES_PER_S / periods;
+                if is_used_up || at_us >= next_us {
+                    at_us = at_us.max(next_us);
+                    self.used = 0;
+                    self.used_bytes = 0;
+                }
+            }
+            Limit::Bucket { per_s, credits, refill_us } => {
+                self.used = self.used.max(at_us * per_s / SECOND);
+                while self.used >= credits + at_us * per_s / SECOND {
+                    at_us += refill_us;
+                }
+            }
+            Limit::Noise { period_us, stall_us } => {
+                at_us += stall_us.saturating_sub(at_us % period_us)
+            }
         }
         self.used += 1;
-        self.used_bytes += bytes as u64;
-        now_us.max(self.period * PERIOD_US) + OPERATION_US
+        self.used_bytes += bytes;
+        self.admitted_us = at_us;
+        at_us + OPERATION_US
     }
 }
 
@@ -105,18 +134,12 @@ impl Log<'_> {
         self.writing = std::mem::take(&mut self.waiting);
         self.pacer.write_started(now);
         self.done_us = device.submit(now_us, SMALL_BYTES);
-        if device.limits.needs_flush {
-            self.done_us = device.submit(now_us, 0);
-        }
     }
 }
 
-fn run(limits: WriteLimits, load: Load) -> Outcome {
+fn run(limit: Limit, load: Load) -> Outcome {
     let pacer = DiskPacer::new(Instant::now());
-    // The limits can change.
-    pacer.set_limits(WriteLimits { operations_per_s: Some(1), ..limits });
-    pacer.set_limits(limits);
-    let mut device = Device { limits, period: 0, used: 0, used_bytes: 0 };
+    let mut device = Device { limit, admitted_us: 0, used: 0, used_bytes: 0 };
     let new_log =
         |_| Log { pacer: LogPacer::new(&pacer), waiting: vec![], writing: vec![], done_us: 0 };
     let mut logs: Vec<Log<'_>> = (0..load.logs).map(new_log).collect();
@@ -126,16 +149,19 @@ fn run(limits: WriteLimits, load: Load) -> Outcome {
     let mut outcome = Outcome::default();
     for now_us in (0..SECONDS * SECOND).step_by(STEP_US as usize) {
         let now = pacer.epoch + Duration::from_micros(now_us);
-        if load.is_hurried {
-            pacer.hurry(now);
+        if now_us == 2 * SECOND {
+            // The first stalls cannot be avoided.
+            outcome.latencies_us.clear();
         }
         logs.iter_mut().for_each(|log| log.turn(load, &mut device, now_us, &mut outcome));
-        let Some(bytes) = load.checkpoint_bytes.filter(|_| blocked_us <= now_us) else { continue };
+        if !load.has_checkpoints || now_us % (10 * SECOND) < 5 * SECOND || now_us < blocked_us {
+            continue;
+        }
         if has_turn {
-            blocked_us = device.submit(now_us, bytes);
+            blocked_us = device.submit(now_us, FILE_BYTES);
             outcome.file_writes += 1;
-        } else {
-            blocked_us = pacer.ns_at(pacer.reserve_file(FileOperation::Write, bytes, now)) / 1000;
+        } else if let Some(turn) = pacer.reserve_file(now) {
+            blocked_us = pacer.ns_at(turn) / 1000;
         }
         has_turn = !has_turn;
     }
@@ -143,40 +169,47 @@ fn run(limits: WriteLimits, load: Load) -> Outcome {
 }
 
 #[test]
-fn logs_stay_below_a_limit_instead_of_waiting_for_its_period() {
-    for (per_s, logs, p99_ms) in [(500, 1, 5), (500, 2, 10), (3000, 1, 2), (3000, 8, 7)] {
-        let measured = run(limits(per_s), Load { logs, ..CLIENTS }).p99_ms();
-        assert!(measured <= p99_ms, "{per_s} per second, {logs} logs: {measured} ms");
+fn the_tail_is_flat_with_every_kind_of_limit() {
+    for (per_s, logs) in [(500, 1), (500, 2), (3000, 2), (3000, 8)] {
+        let smooth = Limit::Bucket { per_s, credits: 1, refill_us: STEP_US };
+        let bursting = Limit::Bucket { per_s, credits: 30_000, refill_us: PERIOD_US };
+        for limit in [Limit::Periodic(per_s), smooth, bursting] {
+            let p99_us = run(limit, Load { logs, ..CLIENTS }).percentile_us(99);
+            assert!(p99_us <= 25_000, "{limit:?}, {logs} logs: {p99_us} µs");
+        }
     }
 }
 
 #[test]
-fn flushes_count_as_operations() {
-    let outcome = run(WriteLimits { needs_flush: true, ..limits(500) }, CLIENTS);
-    assert!(outcome.p99_ms() <= 8, "{} ms", outcome.p99_ms());
+fn checkpoints_get_their_turns_without_stalling_the_logs() {
+    for (per_s, megabytes_per_s) in [(3000, 70), (500, 30)] {
+        let mut outcome =
+            run(Limit::Periodic(per_s), Load { logs: 2, has_checkpoints: true, ..CLIENTS });
+        let p99_us = outcome.percentile_us(99);
+        assert!(p99_us <= 25_000, "{per_s} per second: {p99_us} µs");
+        let written = outcome.file_writes * FILE_BYTES / (SECONDS / 2) / 1_000_000;
+        assert!(written >= megabytes_per_s, "{per_s} per second: {written} MB/s");
+    }
 }
 
 #[test]
 fn one_client_is_never_held_back() {
-    assert!(!run(limits(500), Load { interval_us: None, ..CLIENTS }).has_held_back);
+    assert!(!run(Limit::Periodic(500), Load { interval_us: None, ..CLIENTS }).has_held_back);
 }
 
 #[test]
-fn only_a_limit_on_operations_holds_logs_back() {
-    assert!(!run(WriteLimits::default(), CLIENTS).has_held_back);
-    assert!(!run(WriteLimits { operations_per_s: None, ..limits(1) }, CLIENTS).has_held_back);
+fn a_disk_that_is_fast_or_slow_or_stalls_now_and_then_holds_nothing_back() {
+    let slow = Limit::Bucket { per_s: 80, credits: 1, refill_us: STEP_US };
+    for limit in [Limit::None, slow, Limit::Noise { period_us: SECOND, stall_us: 300_000 }] {
+        assert!(!run(limit, CLIENTS).has_held_back, "{limit:?}");
+    }
 }
 
 #[test]
-fn checkpoints_get_their_share_of_either_limit_without_stalling_the_logs() {
-    for (per_s, is_hurried, megabytes_per_s, p99_ms) in
-        [(3000, false, 70, 2), (3000, true, 88, 3), (500, false, 35, 5), (500, true, 60, 8)]
-    {
-        let load = Load { checkpoint_bytes: Some(OPERATION_BYTES), is_hurried, ..CLIENTS };
-        let outcome = run(limits(per_s), load);
-        let case = format!("{per_s} per second, hurried: {is_hurried}");
-        assert!(outcome.p99_ms() <= p99_ms, "{case}: {} ms", outcome.p99_ms());
-        let written = outcome.file_writes * OPERATION_BYTES as u64 / SECONDS / 1_000_000;
-        assert!(written >= megabytes_per_s, "{case}: {written} MB/s");
+fn stalls_with_another_cause_cost_about_a_millisecond() {
+    for (period_us, stall_us) in [(100_000, 12_000), (50_000, 15_000), (230_000, 40_000)] {
+        let limit = Limit::Noise { period_us, stall_us };
+        let median_us = run(limit, CLIENTS).percentile_us(50);
+        assert!(median_us <= OPERATION_US + 1200, "{limit:?}: {median_us} µs");
     }
 }
