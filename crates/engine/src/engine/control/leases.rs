@@ -179,8 +179,8 @@ impl Leases {
         None
     }
 
-    /// Called on the leader's ticks. Logs the remaining TTL of each lease that has much less time
-    /// left than was last logged, so that a leader change does not extend the lease by much.
+    /// Called on the leader's ticks. Logs the remaining TTLs of inherited leases that nobody renews,
+    /// so that they expire even if leaders keep changing.
     pub fn log_remaining(&mut self, core: &mut Core) {
         let remaining = self.ends.clock.take_times_to_log(core.now_ms(), REMAINING_MAX);
         if !remaining.is_empty() {

@@ -50,11 +50,12 @@ pub fn count_work(cores: u16) -> Vec<Cost> {
     costs.extend(even(&mut cluster, "even reads", follower, get).into_iter().skip(1));
     costs.extend(pages(&mut cluster, leader).into_iter().take(1));
     costs.extend(pages(&mut cluster, follower).into_iter().skip(1));
-    costs.extend(grants(&mut cluster, leader));
     cluster.world.crash(leader, Crash::Kill);
     let leader = cluster.leader();
     costs.extend(even(&mut cluster, "even puts after failover", leader, put));
     costs.extend(even(&mut cluster, "even reads after failover", leader, get).into_iter().take(1));
+    // After the failover, because a leader that has inherited leases is not idle: it logs their time.
+    costs.extend(grants(&mut cluster, leader));
     costs.extend(idle(&mut cluster));
 
     let mut single = Bench::start(1, cores, Limits::SERVER);

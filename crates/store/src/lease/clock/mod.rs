@@ -1,6 +1,11 @@
 //! Tracks lease deadlines, and decides when a lease's remaining TTL must be logged so that it
 //! survives a restart.
 //!
+//! A leader logs that only for the leases that it has *inherited* and not renewed, at intervals that
+//! double. Renewals thus need no disk, except for the first after an election. A lease that nobody
+//! renews gets its full TTL once more, and every later leader takes off at least a third of its own
+//! time, if it leads for a second.
+//!
 //! The caller supplies monotonic time in milliseconds, does the logging and revokes expired leases.
 //! Every operation on a single lease is O(log leases).
 //!
@@ -11,11 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Table;
 use crate::types::LeaseId;
-
-/// A lease's remaining TTL is logged again once it is `max(RELOG_MIN_S, ttl / RELOG_TTL_DIVISOR)`
-/// seconds below the last logged value.
-const RELOG_MIN_S: i64 = 5;
-const RELOG_TTL_DIVISOR: i64 = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Renewal {
@@ -34,6 +34,9 @@ struct Lease {
     /// The latest result of `start_logging`, until its record is durable. A renewal's record does
     /// not set this.
     logging_s: Option<i64>,
+    /// The remaining TTL is logged again once it is this far below the last logged value. 0 unless the
+    /// lease is inherited and has not been renewed.
+    log_interval_s: u32,
     /// Set once [`Clock::expired`] has returned the lease.
     is_expiring: bool,
 }
@@ -43,7 +46,18 @@ impl Lease {
     fn new(ttl_s: i64, left_s: i64, now_ms: u64) -> Lease {
         let logged_s = if left_s > 0 { left_s.min(ttl_s) } else { ttl_s };
         let deadline_ms = now_ms.saturating_add(millis(logged_s));
-        Lease { ttl_s, deadline_ms, logged_s, logging_s: None, is_expiring: false }
+        Lease {
+            ttl_s,
+            deadline_ms,
+            logged_s,
+            logging_s: None,
+            log_interval_s: 0,
+            is_expiring: false,
+        }
+    }
+
+    fn inherited(ttl_s: i64, left_s: i64, now_ms: u64) -> Lease {
+        Lease { log_interval_s: 1, ..Lease::new(ttl_s, left_s, now_ms) }
     }
 
     /// Seconds left, rounded up: a lease may outlive its TTL but must never expire early.
@@ -56,11 +70,10 @@ impl Lease {
         self.logging_s.unwrap_or(self.logged_s)
     }
 
-    /// When the remaining TTL must next be logged, or `None` if the lease is expiring or will
-    /// expire before then.
+    /// When the remaining TTL must next be logged, if it must before the lease expires.
     fn log_due_ms(&self) -> Option<u64> {
-        let left_s = self.last_logged_s() - RELOG_MIN_S.max(self.ttl_s / RELOG_TTL_DIVISOR);
-        if left_s <= 0 || self.is_expiring {
+        let left_s = self.last_logged_s() - i64::from(self.log_interval_s);
+        if self.log_interval_s == 0 || left_s <= 0 || self.is_expiring {
             return None;
         }
         Some(self.deadline_ms.saturating_sub(millis(left_s)))
@@ -98,7 +111,7 @@ impl Clock {
     pub fn of(table: &Table, now_ms: u64) -> Clock {
         let leases: BTreeMap<LeaseId, Lease> = table
             .iter()
-            .map(|(id, logged)| (id, Lease::new(logged.ttl_s, logged.left_s, now_ms)))
+            .map(|(id, logged)| (id, Lease::inherited(logged.ttl_s, logged.left_s, now_ms)))
             .collect();
         let deadlines = leases.iter().map(|(id, lease)| (lease.deadline_ms, *id)).collect();
         let log_due =
@@ -119,6 +132,7 @@ impl Clock {
             return None;
         }
         let before = *lease;
+        lease.log_interval_s = 0;
         lease.deadline_ms = now_ms.saturating_add(millis(lease.ttl_s));
         let lease = *lease;
         self.unindex(id, &before);
@@ -208,6 +222,7 @@ impl Clock {
             let left_s = lease.left_s(now_ms).max(1);
             // From now on a renewal must be logged, even if this record is not durable yet.
             lease.logging_s = Some(left_s);
+            lease.log_interval_s = lease.log_interval_s.saturating_mul(2);
             self.insert(id, lease);
             remaining.push((id, left_s));
         }

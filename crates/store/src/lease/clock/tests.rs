@@ -58,11 +58,11 @@ fn renewal_fails_after_the_deadline() {
 
 #[test]
 fn a_renewal_must_be_logged_once_a_shorter_ttl_was_logged() {
-    let mut clock = Clock::default();
-    clock.grant(A, 100, 0, 0);
-    clock.grant(B, 5, 0, 0);
-    assert_eq!(clock.take_times_to_log(9_999, 9), [], "less than a tenth has elapsed");
-    assert_eq!(clock.take_times_to_log(10_000, 9), [(A, 90)], "B is too short-lived to be logged");
+    let mut table = Table::default();
+    table.grant(A, 100);
+    let mut clock = Clock::of(&table, 0);
+    assert_eq!(clock.take_times_to_log(999, 9), []);
+    assert_eq!(clock.take_times_to_log(10_000, 9), [(A, 90)]);
     assert_eq!(clock.take_times_to_log(10_000, 9), []);
     let must_log = Some(Renewal { ttl_s: 100, must_log: true });
     assert_eq!(clock.renew(A, 10_001), must_log, "an in-flight record counts too");
@@ -70,9 +70,39 @@ fn a_renewal_must_be_logged_once_a_shorter_ttl_was_logged() {
     assert_eq!(clock.renew(A, 10_002), must_log);
     clock.logged(&[(A, 0)]);
     assert_eq!(clock.renew(A, 10_003), Some(Renewal { ttl_s: 100, must_log: false }));
-    assert_eq!(clock.take_times_to_log(20_002, 9), []);
-    assert_eq!(clock.take_times_to_log(20_003, 9), [(A, 90)]);
+    assert_eq!(clock.take_times_to_log(109_000, 9), []);
     clock.logged(&[(LeaseId(77), 5)]);
+}
+
+#[test]
+fn a_holder_that_renews_in_time_causes_no_record() {
+    let mut clock = Clock::default();
+    clock.grant(A, 30, 0, 0);
+    for now_ms in (0..300_000).step_by(29_000) {
+        assert_eq!(clock.take_times_to_log(now_ms, 9), []);
+        assert_eq!(clock.renew(A, now_ms), Some(Renewal { ttl_s: 30, must_log: false }));
+    }
+}
+
+#[test]
+fn a_lease_that_nobody_renews_expires_although_leaders_keep_changing() {
+    for term_ms in [1_000, 2_900, 6_900, 200_000] {
+        let mut table = Table::default();
+        table.grant(A, 600);
+        let mut clock = Clock::of(&table, 0);
+        let expires = |now_ms: u64| {
+            for (id, left_s) in clock.take_times_to_log(now_ms, 9) {
+                table.set_left(id, left_s);
+            }
+            let has_expired = !clock.expired(now_ms, 9).is_empty();
+            if now_ms.is_multiple_of(term_ms) {
+                clock = Clock::of(&table, now_ms);
+            }
+            has_expired
+        };
+        let expired_s = (0..3_000_000).step_by(100).position(expires).expect("it expires") / 10;
+        assert!((600..1800).contains(&expired_s), "{expired_s} s with terms of {term_ms} ms");
+    }
 }
 
 #[test]
@@ -167,12 +197,14 @@ fn run_random_history(seed: u64) {
             5 if next(20) == 0 => {
                 // A crash: records that are not durable are lost.
                 log.clear();
-                clock = Clock::default();
+                let mut table = Table::default();
                 for (&id, known) in &mut model {
-                    clock.grant(id, known.ttl_s, known.durable_s, now_ms);
+                    table.grant(id, known.ttl_s);
+                    table.set_left(id, known.durable_s);
                     known.deadline_ms = now_ms + known.durable_s as u64 * 1000;
                     known.ending = false;
                 }
+                clock = Clock::of(&table, now_ms);
             }
             _ => {
                 for _ in 0..next(4) {
@@ -194,16 +226,6 @@ fn run_random_history(seed: u64) {
             assert_eq!(
                 clock.time_to_live(*id, now_ms),
                 Some(TimeToLive { granted_s: known.ttl_s, remaining_s: left_s })
-            );
-            if log.iter().any(|(other, _)| other == id) {
-                continue;
-            }
-            // With all records durable, a crash extends a lease only slightly.
-            let lost_s = known.durable_s - left_s;
-            let spare_s = RELOG_MIN_S.max(known.ttl_s / RELOG_TTL_DIVISOR) + 1;
-            assert!(
-                known.ending || lost_s <= spare_s || left_s < spare_s,
-                "{lost_s} s gained by a crash"
             );
         }
     }
