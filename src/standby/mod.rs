@@ -204,11 +204,12 @@ pub async fn serve(
     queue: Rc<RequestQueue>,
     EngineRequests { mut requests, inquiries, recorded }: EngineRequests,
 ) {
+    // A member whose cluster was reseeded meanwhile finds no leader, and may never know its users.
+    executor::spawn(describe(Rc::clone(&queue), inquiries));
     queue.auth_known().await;
     let source = queue.view().source_record.identity(queue.view().origin);
     // The thread may have failed to start.
     let _ = recorded.send(source);
-    executor::spawn(describe(Rc::clone(&queue), inquiries));
     while let Some((request, reply)) = requests.recv().await {
         let queue = Rc::clone(&queue);
         executor::spawn(async move {

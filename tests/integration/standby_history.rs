@@ -128,10 +128,6 @@ fn a_reseeding_needs_the_first_member_but_no_other() {
 
     // A member that was down follows by itself.
     wait_until("it has the latest version", || standby.status(0)["coredClusterVersion"] == "0.6");
-    // Only later entries prove to it that it has served before. Without that, it waits for a leader.
-    for value in ["a", "b"] {
-        wait_for_revision(ports[2], source.put("key", value));
-    }
     let old = standby.status(2)["header"]["cluster_id"].clone();
     standby.members[2].process.kill();
     let from = standby.members[1].process.output.text().len();
