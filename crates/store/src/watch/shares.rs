@@ -111,9 +111,12 @@ impl ClientAccount {
         self.unread_bytes.held()
     }
 
-    /// Counts the unread bytes beyond the first `charged_bytes` as borrowed.
-    pub(super) fn borrow_beyond(&self, charged_bytes: usize) {
-        let bytes = self.charged_bytes() - charged_bytes;
+    pub(super) fn borrowed_bytes(&self) -> usize {
+        self.borrowed_bytes.held()
+    }
+
+    /// Counts these unread bytes as borrowed instead.
+    pub(super) fn mark_borrowed(&self, bytes: usize) {
         self.unread_bytes.change(bytes, 0);
         self.borrowed_bytes.change(0, bytes);
     }

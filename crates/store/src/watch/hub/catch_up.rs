@@ -138,7 +138,8 @@ impl Hub {
         let through = next_revision.prev();
         self.send_events(index, &events, through.max(self.watermark), out);
         if funding != Funding::Share {
-            self.account_of(index).borrow_beyond(charged_bytes);
+            let account = self.account_of(index);
+            account.mark_borrowed(account.charged_bytes() - charged_bytes);
         }
         self.share_history(index, &events, from..=through, out);
         self.start_reads(out);

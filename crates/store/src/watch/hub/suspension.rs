@@ -29,6 +29,8 @@ pub struct SuspendedStream {
     deferred: VecDeque<WatchInput>,
     has_progress_request: bool,
     progress_due_ms: u64,
+    /// The part of its unread bytes that did not count toward the budget.
+    borrowed_bytes: usize,
 }
 
 /// The fields of a [`Watcher`] that move to the other core, and its pin on the history.
@@ -98,6 +100,7 @@ impl Hub {
                 deferred: std::mem::take(&mut stream.deferred),
                 has_progress_request: self.progress_requests.contains(&id),
                 progress_due_ms: stream.progress_due_ms,
+                borrowed_bytes: stream.waiting_bytes.min(stream.account.borrowed_bytes()),
             };
             self.close(id, out);
             out.push(Action::Suspended { stream: id, state: Box::new(state) });
@@ -125,6 +128,7 @@ impl Hub {
             return self.fail(id, StreamError::AccessChanged, out);
         }
         stream.add(unread_bytes);
+        stream.account.mark_borrowed(state.borrowed_bytes.min(unread_bytes));
         stream.principal = state.principal;
         stream.next_id = state.next_id;
         self.progress_due.remove(&(stream.progress_due_ms, id));
