@@ -10,15 +10,13 @@ pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
 /// skipped prefix, `a < b` implies `hint(a) <= hint(b)`.
 #[inline]
 pub(super) fn hint(key: &[u8], skip: usize) -> u32 {
-    let rest = &key[skip..];
-    match rest.first_chunk() {
-        Some(four) => u32::from_be_bytes(*four),
-        None => {
-            let mut four = [0; 4];
-            four[..rest.len()].copy_from_slice(rest);
-            u32::from_be_bytes(four)
-        }
-    }
+    u32::from_be_bytes(match key[skip..] {
+        [a, b, c, d, ..] => [a, b, c, d],
+        [a, b, c] => [a, b, c, 0],
+        [a, b] => [a, b, 0, 0],
+        [a] => [a, 0, 0, 0],
+        [] => [0; 4],
+    })
 }
 
 /// Like [`slice::partition_point`], for a range of indexes.

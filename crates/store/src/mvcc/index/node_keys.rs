@@ -22,8 +22,7 @@ const PREFETCH_KEYS: usize = 8;
 /// ```
 ///
 /// Real keys share long prefixes, so their first four bytes would all be equal. A search compares
-/// the common prefix once, against the first key, and then compares hints. It reads other keys only
-/// to break ties.
+/// the hints, and the common prefix against one key. It reads other keys only to break ties.
 pub(super) struct NodeKeys {
     len: u32,
     skip: u32,
@@ -64,16 +63,9 @@ impl NodeKeys {
     pub(super) fn find(&self, key: &[u8], slots: &Slots) -> Result<usize, usize> {
         let len = self.len();
         let skip = self.skip as usize;
-        if skip > 0 {
-            let first = slots.key(self.slots[0]);
-            let compared = skip.min(key.len());
-            match key[..compared].cmp(&first[..compared]) {
-                std::cmp::Ordering::Less => return Err(0),
-                std::cmp::Ordering::Greater => return Err(len),
-                // `key` is shorter than the common prefix, so it is before all keys.
-                std::cmp::Ordering::Equal if compared < skip => return Err(0),
-                std::cmp::Ordering::Equal => {}
-            }
+        if key.len() < skip {
+            // It is before or after all keys, because they share a longer prefix.
+            return Err(if key < slots.key(self.slots[0]) { 0 } else { len });
         }
         let hint = hint(key, skip);
         let hints = &self.hints[..len];
@@ -86,6 +78,15 @@ impl NodeKeys {
             [first, ..] if first == hint => low + 1,
             _ => low,
         };
+        if skip > 0 {
+            // Every key has the prefix. One that is read below anyway saves a cache miss.
+            let at = if low < high { low.midpoint(high) } else { 0 };
+            match key[..skip].cmp(&slots.key(self.slots[at])[..skip]) {
+                std::cmp::Ordering::Less => return Err(0),
+                std::cmp::Ordering::Greater => return Err(len),
+                std::cmp::Ordering::Equal => {}
+            }
+        }
         while low < high {
             let middle = low.midpoint(high);
             match slots.key(self.slots[middle])[skip..].cmp(&key[skip..]) {
