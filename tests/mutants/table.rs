@@ -374,7 +374,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a tombstone that shadows a checkpointed key is collected",
         rule: "R13",
         file: "crates/store/src/mvcc/compact.rs",
-        replace: "Some(false) if self.active.is_below(self.active.slots.key(slot)) => older - 1,",
+        replace: " || self.active.is_below(entry.key())",
         with: "",
     },
     Mutant {

@@ -4,24 +4,18 @@
 
 use super::Store;
 use super::slots::SlotId;
-use super::version::{Version, VersionId};
+use super::version::VersionId;
 use crate::types::Revision;
 
 /// The progress of garbage collection.
 ///
 /// `upto` is the collection bound. [`Store::collect`] has visited the active layer's versions
-/// before `next`, and has removed their keys' garbage below `upto`.
+/// before `next`, and has removed those that are garbage. One that it keeps is
+/// removed when the next version of its key is visited.
 #[derive(Default)]
 pub(super) struct GcProgress {
     upto: Revision,
     next: VersionId,
-}
-
-/// The result of removing one key's garbage.
-pub(super) struct PruneOutcome {
-    removed_versions: usize,
-    /// Whether the key has no garbage left.
-    is_complete: bool,
 }
 
 impl Store {
@@ -67,11 +61,10 @@ impl Store {
             if left == 0 {
                 return true;
             }
-            let outcome = self.prune(slot, left);
-            left = left.saturating_sub(outcome.removed_versions + 1);
-            if outcome.is_complete {
-                self.collected.next = (revision, sub + 1);
-            }
+            // Later versions of the key wait for their visit. Versions are thus freed in the order
+            // in which they were allocated and indexed, which avoids most cache misses.
+            left = left.saturating_sub(1 + self.prune(slot, revision));
+            self.collected.next = (revision, sub + 1);
         }
     }
 
@@ -90,41 +83,34 @@ impl Store {
         self.check_invariants();
     }
 
-    /// Removes up to `versions_max` garbage versions of one key from the active layer. Frees `slot`
-    /// if no version remains.
-    pub(super) fn prune(&mut self, slot: SlotId, versions_max: usize) -> PruneOutcome {
+    /// Removes a key's garbage up to the revision `through` from the active layer, and returns the
+    /// number of versions removed. Frees `slot` if none remains.
+    pub(super) fn prune(&mut self, slot: SlotId, through: Revision) -> usize {
         let upto = self.collected.upto;
-        let versions = &self.active.slots.get(slot).versions;
-        // The number of the key's versions below `upto`.
-        let older = versions.before((upto, 0));
-        // A version at `upto` supersedes all older ones. All versions at `upto` are kept, since a
-        // watch may start there. There can be several if a transaction deleted the key and put it
-        // again.
-        let superseded = versions.before((upto.next(), 0)) > older;
-        let last_older = if older > 0 { versions.get(older - 1) } else { None };
-        // Whether the key was live just before `upto`, if this layer has a version that old.
-        let was_live = last_older.map(Version::is_live);
-        // If the active layer has a version of the key at or below `upto`, no read can reach the
-        // key's version in the lower layers. Count that version as garbage.
-        if superseded || was_live.is_some() {
+        let mut removed = 0;
+        loop {
+            let entry = self.active.slots.get(slot);
+            let Some(oldest) = entry.versions.get(0) else {
+                self.active.take_entry(slot);
+                return removed;
+            };
+            if oldest.modified() > through.min(upto) {
+                return removed;
+            }
+            let is_needed = match entry.versions.get(1) {
+                // A watch may start at `upto`. A transaction can leave several versions there.
+                _ if oldest.modified() == upto => true,
+                Some(next) if next.modified() <= upto => false,
+                // A read at `upto` returns the value. A tombstone may shadow one in a lower layer.
+                _ => oldest.is_live() || self.active.is_below(entry.key()),
+            };
+            // No read can reach the key's version in the lower layers any longer.
             self.active.set_hidden_garbage(slot);
-        }
-        let garbage = match was_live {
-            None => return PruneOutcome { removed_versions: 0, is_complete: true },
-            Some(_) if superseded => older,
-            // Keep the value that a read at `upto` returns.
-            Some(true) => older - 1,
-            // Keep the tombstone if it shadows a value in a lower layer.
-            Some(false) if self.active.is_below(self.active.slots.key(slot)) => older - 1,
-            Some(false) => older,
-        };
-        let removed = garbage.min(versions_max);
-        for _ in 0..removed {
+            if is_needed {
+                return removed;
+            }
             self.active.pop_oldest(slot);
+            removed += 1;
         }
-        if self.active.slots.get(slot).versions.is_empty() {
-            self.active.take_entry(slot);
-        }
-        PruneOutcome { removed_versions: removed, is_complete: removed == garbage }
     }
 }
