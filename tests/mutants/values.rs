@@ -50,7 +50,7 @@ pub const SINGLE: &[Mutant] = &[
         rule: "R16",
         file: "crates/store/src/mvcc/build/merge.rs",
         replace: "used.insert(stored.place.segment);",
-        with: "if is_moved { used.insert(stored.place.segment); }",
+        with: "if self.build.previous.is_none_or(|old| !old.segments().contains_key(&stored.place.segment)) { used.insert(stored.place.segment); }",
     },
 ];
 

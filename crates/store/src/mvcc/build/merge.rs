@@ -13,7 +13,7 @@
 //! to some key (see `checkpoint/steps.rs`). The layers' keys before that one are already merged.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 
 use super::super::checkpoint::{
     Checkpoint, Contents, FileId, Format, SegmentRef, SegmentUse, ValueSettings,
@@ -21,7 +21,7 @@ use super::super::checkpoint::{
 use super::super::layer::{Layer, LayerCursor};
 use super::super::slots::KeyEntry;
 use super::super::stored_value::StoredValue;
-use super::super::value::Value;
+use super::super::value::{PLACE_BYTES, Value};
 use super::super::version::{VersionId, VersionRef};
 use super::segments::{NewPlaces, SegmentWriter};
 use super::{Builder, Cleaning, Sink, is_garbage, with_next};
@@ -45,13 +45,20 @@ struct PendingValue<'a> {
     bytes: &'a [u8],
     /// Whether the version is the latest of its key.
     is_latest: bool,
+    /// Its number among the pending values, in key order.
+    rank: u32,
 }
+
+/// The places of the values that were in memory, in key order. That is the order in which the blocks
+/// need them.
+type PlaceQueue = VecDeque<(VersionId, [u8; PLACE_BYTES])>;
 
 /// Where a build has put the values, and which segments are still needed.
 struct ValueMoves {
     /// The numbers of the segments whose values move.
     emptied: BTreeSet<u32>,
-    places: NewPlaces,
+    moved: NewPlaces,
+    written: PlaceQueue,
     /// The numbers of the segments that the new checkpoint's blocks refer to, including reused
     /// blocks.
     used: BTreeSet<u32>,
@@ -85,30 +92,31 @@ impl<'a> Build<'a> {
     /// that the sink has stored so far is then unusable.
     pub fn run<S: Sink>(&self, sink: &mut S) -> Result<Contents, S::Error> {
         let mut writer = SegmentWriter::new(self.settings, self.previous);
-        let mut places = NewPlaces::default();
-        let added = self.write_values(sink, &mut writer, &mut places)?;
+        let mut written = PlaceQueue::new();
+        let added = self.write_values(sink, &mut writer, &mut written)?;
 
+        let mut moved = NewPlaces::default();
         let mut emptied_files = BTreeSet::new();
         let mut emptied = BTreeSet::new();
         if let Some(checkpoint) = self.previous {
             emptied_files = checkpoint.files_to_empty(added, self.cleaning);
             emptied = emptied_files.iter().filter_map(|file| file.segment).collect();
             let is_emptied = |segment| emptied.contains(&segment);
-            writer.move_values(sink, checkpoint, is_emptied, self.compacted, &mut places)?;
+            moved = writer.move_values(sink, checkpoint, is_emptied, self.compacted)?;
         }
         let new_segments = writer.finish(sink)?;
-        places.sort();
 
         let mut merge = BlockMerge {
             build: self,
             builder: Builder::new(sink, self.settings.block_bytes),
             new_keys: self.new_keys(),
-            moves: ValueMoves { emptied, places, used: BTreeSet::new() },
+            moves: ValueMoves { emptied, moved, written, used: BTreeSet::new() },
         };
         if let Some(checkpoint) = self.previous {
             merge.add_checkpoint(checkpoint, &emptied_files)?;
         }
         merge.add_new_keys(None)?;
+        assert!(merge.moves.written.is_empty(), "no block refers to a value that was written");
 
         let old_segments: &[SegmentRef] = match self.previous {
             Some(checkpoint) => &checkpoint.contents().segments,
@@ -129,7 +137,7 @@ impl<'a> Build<'a> {
         &self,
         sink: &mut S,
         writer: &mut SegmentWriter,
-        places: &mut NewPlaces,
+        places: &mut PlaceQueue,
     ) -> Result<SegmentUse, S::Error> {
         let stores_old_values = self.has_space_for_old_values();
         let mut values = Vec::new();
@@ -146,15 +154,16 @@ impl<'a> Build<'a> {
                 if self.settings.is_stored(bytes.len(), stores_old_values && !is_latest)
                     && !is_garbage(&version, next, self.compacted)
                 {
-                    values.push(PendingValue { version: version.id(), bytes, is_latest });
+                    let rank = values.len().try_into().expect("fewer than 2^32 new versions");
+                    values.push(PendingValue { version: version.id(), bytes, is_latest, rank });
                 }
             }
         }
-        places.reserve(values.len());
+        places.extend(values.iter().map(|value| (value.version, [0; PLACE_BYTES])));
         values.sort_unstable_by_key(|value| value.version);
-        for &PendingValue { version, bytes, is_latest } in &values {
+        for &PendingValue { version, bytes, is_latest, rank } in &values {
             let place = writer.append(sink, version, bytes)?;
-            places.add(version, place);
+            places[rank as usize].1 = place.encode();
             if is_latest {
                 self.settings.cache.insert(&StoredValue { place, version }, bytes.into());
             }
@@ -281,7 +290,7 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
         versions: impl Iterator<Item = VersionRef<'a>>,
         after: Option<Revision>,
     ) -> Result<(), S::Error> {
-        let ValueMoves { emptied, places, used } = &mut self.moves;
+        let ValueMoves { emptied, moved, written, used } = &mut self.moves;
         for (mut version, next) in with_next(versions, after) {
             if is_garbage(&version, next, self.build.compacted) {
                 if let Some(value) = version.stored() {
@@ -289,14 +298,10 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
                 }
                 continue;
             }
-            let is_moved = match version.stored() {
-                Some(value) => emptied.contains(&value.place.segment),
-                None => self.build.settings.is_stored(version.value.len(), next.is_some()),
-            };
-            if is_moved {
-                // This does nothing if the build has not written the value. A small superseded
-                // value, for example, stays in its block unless `has_space_for_old_values`.
-                places.apply(&mut version);
+            if let Some((_, place)) = written.pop_front_if(|(id, _)| *id == version.id()) {
+                version.value = Value::Stored(place);
+            } else if version.stored().is_some_and(|value| emptied.contains(&value.place.segment)) {
+                moved.apply(&mut version);
             }
             if let Some(stored) = version.stored() {
                 used.insert(stored.place.segment);

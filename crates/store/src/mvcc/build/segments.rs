@@ -90,8 +90,7 @@ impl SegmentWriter {
         checkpoint: &Checkpoint,
         is_emptied: impl Fn(u32) -> bool,
         compacted: Revision,
-        places: &mut NewPlaces,
-    ) -> Result<(), S::Error> {
+    ) -> Result<NewPlaces, S::Error> {
         let mut values = Vec::new();
         checkpoint.visit_stored(is_emptied, |version, value, next| {
             if !is_garbage(&version, next, compacted) {
@@ -99,7 +98,7 @@ impl SegmentWriter {
             }
         });
         values.sort_unstable();
-        places.reserve(values.len());
+        let mut places = Vec::with_capacity(values.len());
         // Values that have survived this long tend to outlive new ones, so they start a segment of
         // their own, unless the current segment is less than a quarter full.
         if !values.is_empty() && self.open.len >= self.full_bytes / 4 {
@@ -110,13 +109,14 @@ impl SegmentWriter {
             match reader.read(&value) {
                 Ok(bytes) => {
                     let place = self.append(sink, value.version, &bytes)?;
-                    places.add(value.version, place);
+                    places.push((value.version, place.encode()));
                 }
                 Err(ReadError::Corrupt(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(())
+        places.sort_unstable_by_key(|(id, _)| *id);
+        Ok(NewPlaces(places))
     }
 
     fn end_segment<S: Sink>(&mut self, sink: &mut S) -> Result<(), S::Error> {
@@ -141,25 +141,12 @@ fn next_number(after: u32, taken: &BTreeSet<u32>) -> u32 {
     numbers.find(|number| !taken.contains(number)).expect("no disk holds that many segments")
 }
 
-/// The places of the values that a build has written.
+/// The places of the values that a build has moved, sorted by version.
 #[derive(Default)]
 pub(super) struct NewPlaces(Vec<(VersionId, [u8; PLACE_BYTES])>);
 
 impl NewPlaces {
-    pub(super) fn reserve(&mut self, count: usize) {
-        self.0.reserve_exact(count);
-    }
-
-    pub(super) fn add(&mut self, version: VersionId, place: Place) {
-        self.0.push((version, place.encode()));
-    }
-
-    /// Must be called between the last [`NewPlaces::add`] and the first [`NewPlaces::apply`].
-    pub(super) fn sort(&mut self) {
-        self.0.sort_unstable_by_key(|(id, _)| *id);
-    }
-
-    /// If this build wrote the value of `version` to a segment, points `version` at that place.
+    /// If this build has moved the value of `version`, points `version` at its new place.
     pub(super) fn apply(&self, version: &mut VersionRef<'_>) {
         if let Ok(index) = self.0.binary_search_by_key(&version.id(), |(id, _)| *id) {
             let (_, place) = self.0[index];
