@@ -1,6 +1,7 @@
 //! The HPACK decoder.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use super::{DecodeError, FIELD_OVERHEAD, TABLE_BYTES_MAX, huffman, static_table};
 use crate::head::Head;
@@ -9,21 +10,51 @@ use crate::head::Head;
 /// list size.
 const COPIED_MAX: usize = 4;
 
+/// Between two blocks, the table's text takes at most this much memory.
+const TEXT_BYTES_MAX: usize = 2 * TABLE_BYTES_MAX;
+
 #[derive(Debug)]
 pub(crate) struct Decoder {
     /// The dynamic table, most recent entry first.
     fields: VecDeque<Field>,
+    /// The names and values of `fields`, oldest first, after those of some evicted ones. Go's client
+    /// adds a field with each request, so a field has no allocation of its own.
+    text: Vec<u8>,
     size: usize,
     size_max: usize,
 }
 
-/// The concatenated name and value, and the name's length.
-#[derive(Debug)]
-struct Field(Vec<u8>, usize);
+/// Where a name is in [`Decoder::text`]. Its value follows.
+#[derive(Clone, Copy, Debug)]
+struct Field {
+    start: u32,
+    name_len: u32,
+    len: u32,
+}
+
+impl Field {
+    fn range(self) -> Range<usize> {
+        self.start as usize..(self.start + self.len) as usize
+    }
+
+    fn name(self) -> Range<usize> {
+        self.start as usize..(self.start + self.name_len) as usize
+    }
+
+    fn size(self) -> usize {
+        self.len as usize + FIELD_OVERHEAD
+    }
+}
+
+/// An entry of one of the two tables.
+enum Entry {
+    Static { name: &'static str, value: &'static str },
+    Dynamic(Field),
+}
 
 impl Default for Decoder {
     fn default() -> Self {
-        Decoder { fields: VecDeque::new(), size: 0, size_max: TABLE_BYTES_MAX }
+        Decoder { fields: VecDeque::new(), text: Vec::new(), size: 0, size_max: TABLE_BYTES_MAX }
     }
 }
 
@@ -53,76 +84,90 @@ impl Decoder {
             may_resize = false;
             let has_room = head.size() <= size_max;
             if first & 0x80 != 0 {
-                let index = integer(&mut block, 7)?;
-                match self.fields.get(index.wrapping_sub(1 + static_table::FIELDS.len())) {
-                    Some(Field(text, name_len)) if has_room => head.add_joined(text, *name_len),
-                    _ => {
-                        let (name, value) = self.field(index)?;
-                        if has_room {
-                            head.add(name, value);
-                        }
-                    }
+                match self.entry(integer(&mut block, 7)?)? {
+                    _ if !has_room => {}
+                    Entry::Static { name, value } => head.add(name.as_bytes(), value.as_bytes()),
+                    Entry::Dynamic(field) => self.copy_to(head, field),
                 }
                 continue;
             }
             let is_indexed = first & 0x40 != 0;
             let index = integer(&mut block, if is_indexed { 6 } else { 4 })?;
-            // Most fields fit. A larger one is shrunk if it stays in the table.
-            let mut text = Vec::with_capacity(FIELD_OVERHEAD);
-            match index {
-                0 => string(&mut block, &mut text)?,
-                _ => text.extend_from_slice(self.field(index)?.0),
-            }
-            let name_len = text.len();
+            let field = self.literal(index, &mut block)?;
             // Bound the copying: a small block can reference a long name in the table many times.
-            copied += name_len;
+            copied += field.name().len();
             if copied > size_max.saturating_mul(COPIED_MAX) {
                 return Err(DecodeError);
             }
-            string(&mut block, &mut text)?;
             if has_room {
-                head.add_joined(&text, name_len);
+                self.copy_to(head, field);
             }
             if is_indexed {
-                text.shrink_to(FIELD_OVERHEAD);
-                self.insert(Field(text, name_len));
+                self.insert(field);
                 is_stable = false;
+            } else {
+                self.text.truncate(field.range().start);
             }
         }
+        self.text.shrink_to(TEXT_BYTES_MAX);
         Ok(is_stable)
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        // An entry's size includes its spare capacity.
-        self.fields.capacity() * size_of::<Field>() + self.size
+        self.fields.capacity() * size_of::<Field>() + self.text.capacity()
     }
 
     #[inline]
-    fn field(&self, index: usize) -> Result<(&[u8], &[u8]), DecodeError> {
+    fn entry(&self, index: usize) -> Result<Entry, DecodeError> {
         let index = index.checked_sub(1).ok_or(DecodeError)?;
         if let Some((name, value)) = static_table::FIELDS.get(index) {
-            return Ok((name.as_bytes(), value.as_bytes()));
+            return Ok(Entry::Static { name, value });
         }
-        let Field(text, name_len) =
-            self.fields.get(index - static_table::FIELDS.len()).ok_or(DecodeError)?;
-        Ok(text.split_at(*name_len))
+        let field = self.fields.get(index - static_table::FIELDS.len()).ok_or(DecodeError)?;
+        Ok(Entry::Dynamic(*field))
+    }
+
+    #[inline]
+    fn copy_to(&self, head: &mut Head, field: Field) {
+        head.add_joined(&self.text[field.range()], field.name_len as usize);
+    }
+
+    /// Reads a field, and appends it to `text`. It has the name of entry `index`, unless that is 0.
+    fn literal(&mut self, index: usize, block: &mut &[u8]) -> Result<Field, DecodeError> {
+        let start = self.text.len();
+        if index == 0 {
+            string(block, &mut self.text)?;
+        } else {
+            match self.entry(index)? {
+                Entry::Static { name, .. } => self.text.extend_from_slice(name.as_bytes()),
+                Entry::Dynamic(field) => self.text.extend_from_within(field.name()),
+            }
+        }
+        let name_len = (self.text.len() - start) as u32;
+        string(block, &mut self.text)?;
+        Ok(Field { start: start as u32, name_len, len: (self.text.len() - start) as u32 })
     }
 
     /// An entry larger than the table empties it (RFC 7541, 4.4).
     fn insert(&mut self, field: Field) {
-        let size = field.0.len() + FIELD_OVERHEAD;
-        self.evict(self.size_max.saturating_sub(size));
-        if size <= self.size_max {
-            self.size += size;
-            self.fields.push_front(field);
-        }
+        self.size += field.size();
+        self.fields.push_front(field);
+        self.evict(self.size_max);
     }
 
     fn evict(&mut self, size_max: usize) {
         while self.size > size_max
             && let Some(field) = self.fields.pop_back()
         {
-            self.size -= field.0.len() + FIELD_OVERHEAD;
+            self.size -= field.size();
+        }
+        // Moving the text only when half of it is evicted costs a constant amount per byte.
+        let evicted = self.fields.back().map_or(self.text.len(), |oldest| oldest.range().start);
+        if evicted > self.text.len() / 2 {
+            self.text.drain(..evicted);
+            for field in &mut self.fields {
+                field.start -= evicted as u32;
+            }
         }
     }
 }
