@@ -120,6 +120,25 @@ fn reference_implementation_decodes_our_encoding() {
 }
 
 #[test]
+fn a_table_that_turns_over_keeps_its_fields_in_bounded_memory() {
+    choices::repeat(20, |choices| {
+        let mut encoder = loona_hpack::Encoder::new();
+        let mut decoder = Decoder::default();
+        for _ in 0..1000 {
+            let number = choices.below(150);
+            // One of them is larger than the table.
+            let value_bytes = if number == 0 { 20_000 } else { number % 40 };
+            let field = (format!("name-{number}").into_bytes(), vec![number as u8; value_bytes]);
+            let block = encoder.encode([(&field.0[..], &field.1[..])]);
+            let mut head = Head::default();
+            decoder.decode(&block, &mut head, usize::MAX).expect("it is valid");
+            assert_eq!(fields(&head), [field]);
+            assert!(decoder.memory_bytes() <= 12 << 10);
+        }
+    });
+}
+
+#[test]
 fn copying_of_long_names_is_bounded() {
     let mut decoder = Decoder::default();
     let mut decode = |block: &[u8]| decoder.decode(block, &mut Head::default(), 8 << 10);
