@@ -65,7 +65,7 @@ with_both_backends! {
     retired_segments_beyond_the_spare_limit_are_removed
     spares_that_are_too_small_are_removed
     a_segment_that_has_become_too_small_is_created_again
-    a_log_that_has_become_idle_keeps_no_spares
+    a_log_keeps_all_files_of_a_cycle_as_spares_until_it_is_idle
     removed_files_free_their_blocks_in_small_chunks
     a_new_segment_does_not_wait_for_removed_files
     on_a_full_disk_files_are_removed_immediately
@@ -293,17 +293,17 @@ fn a_segment_that_has_become_too_small_is_created_again(way: Way) {
     log.close().unwrap();
 }
 
-fn a_log_that_has_become_idle_keeps_no_spares(way: Way) {
+fn a_log_keeps_all_files_of_a_cycle_as_spares_until_it_is_idle(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
-    while log.offset().segment < 5 {
+    while log.offset().segment < 13 {
         log.append(0, 1, &[&[5; 7000]]);
         log.flush().unwrap();
     }
-    for spares in [4, 0] {
+    for spares in [12, 0] {
         log.end_cycle().unwrap();
-        log.recycle_below(5).unwrap();
+        log.recycle_below(13).unwrap();
         wait_until_idle(&mut log, || ());
         let files = names(&directory);
         assert_eq!(files.iter().filter(|name| name.ends_with(".spare")).count(), spares);
@@ -319,26 +319,33 @@ fn retired_segments_beyond_the_spare_limit_are_removed(way: Way) {
         log.append(0, 1, &[&[5; 7000]]);
         log.flush().unwrap();
     }
+    // The second cycle has written nothing.
+    log.end_cycle().unwrap();
+    log.end_cycle().unwrap();
     assert_eq!(log.recycle_below(9).unwrap(), 8);
     // Closing waits for the background operations.
     log.close().unwrap();
     let files = names(&directory);
     assert!(!files.iter().any(|name| name.ends_with("000008.wal")), "{files:?}");
-    assert!(files.len() <= 9, "{files:?}");
+    assert!(files.len() <= 3, "{files:?}");
     let (log, recovered, _) = open(&directory, way, &small());
     assert_eq!(recovered.oldest_segment, 9);
     log.close().unwrap();
 }
 
 /// A log near the end of its 17th segment, with segments large enough that freeing one takes many
-/// steps.
+/// steps. Its latest cycle leaves room for a few spares.
 fn with_large_segments(directory: &Arc<Directory>, way: Way) -> Log<DirectDisk> {
     let large = Options { segment_bytes: 8 << 20, group_bytes_max: 4 << 20, ..small() };
     let (mut log, ..) = open(directory, way, &large);
     while log.offset().segment < 17 || log.offset().offset_bytes < 6 << 20 {
+        if log.offset().segment == 12 {
+            log.end_cycle().unwrap();
+        }
         log.append(0, 1, &[&[5; 3 << 20]]);
         log.flush().unwrap();
     }
+    log.end_cycle().unwrap();
     log
 }
 
@@ -422,7 +429,7 @@ fn leftovers_of_an_interrupted_preparation_are_removed(way: Way) {
     assert_eq!(records.last().unwrap(), b"kept");
     let files = names(&directory);
     assert!(!files.iter().any(|name| name.ends_with(".new")), "{files:?}");
-    assert_eq!(files.iter().filter(|name| name.ends_with(".spare")).count(), 6);
+    assert_eq!(files.iter().filter(|name| name.ends_with(".spare")).count(), 9);
     log.close().unwrap();
 }
 

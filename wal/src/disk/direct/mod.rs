@@ -427,7 +427,7 @@ impl Disk for DirectDisk {
                     self.files.insert(segment, handle);
                 }),
                 // A spare's files are named after its number, which no later segment may have.
-                "spare" if Some(segment) < oldest && self.spares.has_room(0) => {
+                "spare" if Some(segment) < oldest => {
                     self.adopt(name).map(|SegmentHandle { file, bytes }| {
                         let name = name.clone();
                         self.spares.files.push(Spare { segment, name, bytes, file });

@@ -2,10 +2,8 @@
 
 use super::job::Spare;
 
-/// The maximum number of spare files. Several are useful because a checkpoint retires several
-/// segments together, which the log then reuses one by one.
-const SPARES_MAX: usize = 6;
-
+/// A checkpoint retires many segments together, which the log then reuses one by one. A spare was a
+/// segment before, so a log never has more files than it has needed at one time.
 pub(super) struct Spares {
     pub(super) files: Vec<Spare>,
     bytes_max: u64,
@@ -19,7 +17,7 @@ impl Default for Spares {
 
 impl Spares {
     pub(super) fn has_room(&self, bytes: u64) -> bool {
-        self.files.len() < SPARES_MAX && self.bytes() + bytes <= self.bytes_max
+        self.bytes() + bytes <= self.bytes_max
     }
 
     /// Takes a file of exactly this size.
