@@ -14,7 +14,7 @@ use std::path::Path;
 use rustix::fs::{OFlags, fadvise, fcntl_setfl};
 
 use crate::files::{self, DIRECTORY_MODE, FILE_MODE, step};
-use crate::pacing::wait_for_turn;
+use crate::pacing::wait_for_slot;
 
 pub trait FileSystem: Debug + Send + Sync {
     /// Opens a file, or a directory with [`Access::Read`].
@@ -174,13 +174,13 @@ impl File for fs::File {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         step()?;
-        wait_for_turn();
+        wait_for_slot();
         self.write_all_at(bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
         step()?;
-        wait_for_turn();
+        wait_for_slot();
         self.sync_all()
     }
 

@@ -58,8 +58,7 @@ impl Throttle {
     /// Call after each unit of work. Sleeps in proportion to its duration, unless throttling is
     /// disabled. `percent` is the build's progress, below 100.
     pub fn pause(&mut self, percent: u8) {
-        if self.hurry.is_on(99) {
-            // It should be complete already.
+        if self.hurry.is_overdue() {
             pacing::hurry_files();
         } else if !self.hurry.is_on(percent) {
             thread::sleep(self.began.elapsed() * PAUSE_FACTOR);
@@ -107,6 +106,11 @@ impl ThrottleOverride {
 
     pub(crate) fn is_awaited(&self) -> bool {
         self.0.waiting.load(Relaxed) > 0
+    }
+
+    /// Whether the build should be complete already.
+    fn is_overdue(&self) -> bool {
+        self.is_on(99)
     }
 
     fn is_on(&self, percent: u8) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! event                                  the interval becomes
-//! the disk stalls again and again        longer than it has just needed for each write
+//! the disk stalls again and again        half as long again as it has just needed for each write
 //! time passes                            shorter: slowly at first, and zero after a minute
 //! the stalls continue all the same       zero, because they have another cause
 //! ```
@@ -10,17 +10,15 @@
 //! The last rule keeps wrong guesses from adding up. A disk that is only slow, or whose limit is
 //! smooth, does not stall: records then form larger groups behind the write in flight anyway.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// The least length of a [`Window`]. It covers two periods of a cgroup, or of a hypervisor's limiter.
-pub(super) const WINDOW: Duration = Duration::from_millis(200);
+/// A stall continues a *series* if it has taken this fraction (1/n) of the time since the one before.
+/// That holds for limiters with any period, once they are exceeded by as much.
+const STALLED_DIVISOR: u32 = 20;
 
-/// The disk is congested if it has stalled for a tenth of each of this many windows in a row.
-const CONGESTED_WINDOWS: u32 = 3;
-
-/// Added to each new interval, and so about the cost of a wrong guess. It leaves a fast disk room for
-/// writes of other sizes than those that were measured.
-const HEADROOM: Duration = Duration::from_millis(1);
+/// The disk is congested once a series has this many stalls, and has lasted this long.
+const SERIES_STALLS: u32 = 3;
+const SERIES_TIME: Duration = Duration::from_millis(400);
 
 /// A longer wait would be as bad as the stalls.
 const INTERVAL_MAX: Duration = Duration::from_millis(16);
@@ -31,56 +29,57 @@ const PROBE_TIME: Duration = Duration::from_secs(60);
 /// Congestion this soon after a new interval shows that it does not help.
 const TRIAL_TIME: Duration = Duration::from_secs(10);
 
-/// What a disk has done in a period of time.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Window {
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stall {
     pub length: Duration,
-    pub stalled: Duration,
-    pub writes: u32,
+    pub ended: Instant,
+    /// All of the disk's writes until then.
+    pub writes: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Series {
+    first: Stall,
+    ended: Instant,
+    stalls: u32,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct CongestionControl {
-    /// The interval after the latest congestion, and the time since then.
-    first_interval: Duration,
-    age: Duration,
-    /// The windows in a row that had stalls.
-    stalled_windows: u32,
-    /// The sum of their lengths and writes. The first does not count, because a limit may have begun
-    /// in the middle of it.
-    length: Duration,
-    writes: u32,
+    series: Option<Series>,
+    /// When the current interval was chosen, unless it is zero.
+    paced_since: Option<Instant>,
 }
 
 impl CongestionControl {
-    /// The least time between two writes.
-    pub(super) fn interval(&self) -> Duration {
-        let progress = self.age.div_duration_f64(PROBE_TIME).min(1.0);
-        self.first_interval.mul_f64(1.0 - progress * progress)
+    /// Returns the new interval, if this stall shows congestion.
+    pub(super) fn observe(&mut self, stall: Stall) -> Option<Duration> {
+        let now = stall.ended;
+        let series = match self.series.take() {
+            Some(series) if now - series.ended <= stall.length * STALLED_DIVISOR => {
+                Series { ended: now, stalls: series.stalls + 1, ..series }
+            }
+            _ => Series { first: stall, ended: now, stalls: 1 },
+        };
+        // These are whole periods of the limiter, so they show its rate.
+        let length = now - series.first.ended;
+        if series.stalls < SERIES_STALLS || length < SERIES_TIME {
+            self.series = Some(series);
+            return None;
+        }
+        let writes = stall.writes.saturating_sub(series.first.writes).max(1);
+        let interval = length.mul_f64(1.5 / writes as f64);
+        let has_failed = self.paced_since.take().is_some_and(|since| now - since < TRIAL_TIME);
+        if has_failed || interval > INTERVAL_MAX {
+            return Some(Duration::ZERO);
+        }
+        self.paced_since = Some(now);
+        Some(interval)
     }
+}
 
-    pub(super) fn observe(&mut self, window: Window) {
-        self.age += window.length;
-        if window.stalled < window.length / 10 {
-            self.stalled_windows = 0;
-            return;
-        }
-        self.stalled_windows += 1;
-        if self.stalled_windows == 1 {
-            self.length = Duration::ZERO;
-            self.writes = 0;
-            return;
-        }
-        self.length += window.length;
-        self.writes += window.writes;
-        if self.stalled_windows < CONGESTED_WINDOWS {
-            return;
-        }
-        let interval = self.length / self.writes.max(1) * 4 / 3 + HEADROOM;
-        let has_failed = !self.first_interval.is_zero() && self.age < TRIAL_TIME;
-        *self = CongestionControl::default();
-        if !has_failed && interval <= INTERVAL_MAX {
-            self.first_interval = interval;
-        }
-    }
+/// The share of an interval that is left at this age.
+pub(super) fn remaining_share(age: Duration) -> f64 {
+    let progress = age.div_duration_f64(PROBE_TIME).min(1.0);
+    1.0 - progress * progress
 }

@@ -4,25 +4,33 @@
 //! ends. A log writes as often as it can, so most records would wait for most of a period. No volume
 //! announces its limit, so `congestion` infers an interval from the latencies of the logs' writes.
 //!
-//! All writes to a disk share that interval. Logs wait for their turn, so that their groups are larger.
-//! Files get at most every second turn: checkpoints, and the creation and removal of segments. A single
-//! client never waits, and files wait only while a log is being written.
+//! All writes to a disk share that interval: each takes a *slot* of that length. Logs wait for their
+//! slot, so that their groups are larger. Files get at most every second slot: checkpoints, and the
+//! creation and removal of segments. A single client never waits, and files wait only while a log is
+//! being written.
 
 mod congestion;
 
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{LazyLock, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use congestion::{CongestionControl, WINDOW, Window};
+use congestion::{CongestionControl, Stall};
 
-/// A disk *stalls* if it completes no write for this long, plus four times its best recent latency.
-/// Shorter delays also come from the CPU's scheduler.
-const STALL_NS: u64 = 8_000_000;
+/// A disk *stalls* if it completes no write for this long, plus four times the latency of the log's
+/// previous write. Shorter delays also come from the CPU's scheduler.
+const STALL_MIN: Duration = Duration::from_millis(8);
+
+/// Each writer also waits this long after its slot, which is about the cost of a wrong guess. It leaves
+/// a disk with many operations per second the bandwidth for larger writes than those that were measured.
+const HEADROOM: Duration = Duration::from_millis(1);
+
+/// For this long, a log's write makes files wait, and a client that waits for them makes them hurry.
+const RECENT: Duration = Duration::from_millis(200);
 
 /// A log has a single client if no record has queued behind any of this many writes.
 const LONE_WRITES: u32 = 16;
@@ -37,10 +45,10 @@ pub(crate) fn hurry_files() {
 }
 
 /// Blocks until a file may be written to the data directory's disk.
-pub(crate) fn wait_for_turn() {
+pub(crate) fn wait_for_slot() {
     let now = Instant::now();
-    if let Some(turn) = DATA_DISK.reserve_file(now) {
-        thread::sleep(turn - now);
+    if let Some(slot) = DATA_DISK.reserve_file(now) {
+        thread::sleep(slot - now);
     }
 }
 
@@ -48,27 +56,25 @@ pub(crate) fn wait_for_turn() {
 #[derive(Debug)]
 pub struct DiskPacer {
     epoch: Instant,
-    /// The least time between two writes, or 0.
+    /// The interval that the latest congestion has set, or 0, and when that was.
     interval_ns: AtomicU64,
-    /// The next free turn, and the next one that a file may take.
-    turn_ns: AtomicU64,
-    file_turn_ns: AtomicU64,
+    congested_ns: AtomicU64,
+    /// The next free slot, and the next one that a file may take.
+    slot_ns: AtomicU64,
+    file_slot_ns: AtomicU64,
     /// Until when files do not wait.
     hurried_ns: AtomicU64,
     /// When a log's write has last completed.
     completed_ns: AtomicU64,
-    window: OpenWindow,
-    /// Nobody waits for this lock: whoever holds it is closing the window.
+    writes: AtomicU64,
+    /// Nobody waits for this lock: whoever holds it is reporting a stall.
     control: Mutex<CongestionControl>,
 }
 
-/// The [`Window`] that is being measured.
-#[derive(Debug, Default)]
-struct OpenWindow {
-    began_ns: AtomicU64,
-    stalled_ns: AtomicU64,
-    writes: AtomicU32,
-    best_latency_ns: AtomicU64,
+/// What a write costs on a congested disk.
+struct Pace {
+    slot: Duration,
+    headroom: Duration,
 }
 
 impl DiskPacer {
@@ -76,11 +82,12 @@ impl DiskPacer {
         DiskPacer {
             epoch,
             interval_ns: AtomicU64::new(0),
-            turn_ns: AtomicU64::new(0),
-            file_turn_ns: AtomicU64::new(0),
+            congested_ns: AtomicU64::new(0),
+            slot_ns: AtomicU64::new(0),
+            file_slot_ns: AtomicU64::new(0),
             hurried_ns: AtomicU64::new(0),
             completed_ns: AtomicU64::new(0),
-            window: OpenWindow::default(),
+            writes: AtomicU64::new(0),
             control: Mutex::default(),
         }
     }
@@ -100,74 +107,68 @@ impl DiskPacer {
     }
 
     fn hurry(&self, now: Instant) {
-        self.hurried_ns.store(self.ns_at(now + WINDOW), Relaxed);
+        self.hurried_ns.store(self.ns_at(now + RECENT), Relaxed);
     }
 
-    /// Takes a turn of `length_ns`, from now or from `free_ns`. Returns its start.
-    fn take(&self, free_ns: &AtomicU64, length_ns: u64, now: Instant) -> Instant {
+    /// `None` if writes need not wait.
+    fn pace(&self, now: Instant) -> Option<Pace> {
+        let interval = Duration::from_nanos(self.interval_ns.load(Relaxed));
+        if interval.is_zero() {
+            return None;
+        }
+        let share = congestion::remaining_share(now - self.time_at(&self.congested_ns));
+        if share == 0.0 {
+            return None;
+        }
+        Some(Pace { slot: interval.mul_f64(share), headroom: HEADROOM.mul_f64(share) })
+    }
+
+    /// Takes a slot, from now or from `free_ns`. Returns its start.
+    fn take(&self, free_ns: &AtomicU64, length: Duration, now: Instant) -> Instant {
         let now_ns = self.ns_at(now);
-        let extend = |ns: u64| Some(ns.max(now_ns) + length_ns);
+        let extend = |ns: u64| Some(ns.max(now_ns) + length.as_nanos() as u64);
         let before_ns = free_ns.fetch_update(Relaxed, Relaxed, extend).expect("it always updates");
         self.epoch + Duration::from_nanos(before_ns.max(now_ns))
     }
 
     /// Accounts for a write to a file. Returns when it may start, or `None` if it need not wait.
     fn reserve_file(&self, now: Instant) -> Option<Instant> {
-        self.window.writes.fetch_add(1, Relaxed);
-        let interval_ns = self.interval_ns.load(Relaxed);
-        let has_active_log = now < self.time_at(&self.completed_ns) + WINDOW;
-        if interval_ns == 0 || !has_active_log || now < self.time_at(&self.hurried_ns) {
+        self.writes.fetch_add(1, Relaxed);
+        let pace = self.pace(now)?;
+        let has_active_log = now < self.time_at(&self.completed_ns) + RECENT;
+        if !has_active_log || now < self.time_at(&self.hurried_ns) {
             return None;
         }
-        self.take(&self.turn_ns, interval_ns, now);
-        Some(self.take(&self.file_turn_ns, 2 * interval_ns, now))
+        self.take(&self.slot_ns, pace.slot, now);
+        Some(self.take(&self.file_slot_ns, 2 * (pace.slot + pace.headroom), now))
     }
 
     /// Accounts for a log's write that has just started. Returns when its next one may, or `None`
     /// if that need not wait.
     fn reserve_log(&self, now: Instant) -> Option<Instant> {
-        let interval_ns = self.interval_ns.load(Relaxed);
-        if interval_ns == 0 {
-            return None;
-        }
-        Some(self.take(&self.turn_ns, interval_ns, now) + Duration::from_nanos(interval_ns))
+        let pace = self.pace(now)?;
+        Some(self.take(&self.slot_ns, pace.slot, now) + pace.slot + pace.headroom)
     }
 
-    /// Records a log's write that has just completed.
-    fn observe(&self, latency: Duration, now: Instant) {
-        let OpenWindow { began_ns, stalled_ns, writes, best_latency_ns } = &self.window;
+    /// Records a log's write that has just completed. `previous` is the latency of the one before.
+    fn observe(&self, latency: Duration, previous: Duration, now: Instant) {
         let now_ns = self.ns_at(now);
-        let latency_ns = latency.as_nanos() as u64;
-        let best_ns = best_latency_ns.fetch_min(latency_ns, Relaxed).min(latency_ns);
+        let writes = self.writes.fetch_add(1, Relaxed);
         // A stall counts once, however many logs it delays.
         let silent_ns = now_ns.saturating_sub(self.completed_ns.fetch_max(now_ns, Relaxed));
-        let waited_ns = latency_ns.min(silent_ns);
-        if waited_ns >= STALL_NS + 4 * best_ns {
-            stalled_ns.fetch_add(waited_ns, Relaxed);
-        }
-        writes.fetch_add(1, Relaxed);
-        if now_ns >= began_ns.load(Relaxed) + WINDOW.as_nanos() as u64 {
-            self.close_window(now);
+        let length = latency.min(Duration::from_nanos(silent_ns));
+        if length >= STALL_MIN + 4 * previous {
+            self.report(Stall { length, ended: now, writes });
         }
     }
 
     #[cold]
-    fn close_window(&self, now: Instant) {
+    fn report(&self, stall: Stall) {
         let Ok(mut control) = self.control.try_lock() else { return };
-        let OpenWindow { began_ns, stalled_ns, writes, best_latency_ns } = &self.window;
-        let length = now - self.time_at(began_ns);
-        // Another core may just have closed it.
-        if length < WINDOW {
-            return;
-        }
-        began_ns.store(self.ns_at(now), Relaxed);
-        best_latency_ns.store(u64::MAX, Relaxed);
-        let stalled = Duration::from_nanos(stalled_ns.swap(0, Relaxed));
-        control.observe(Window { length, stalled, writes: writes.swap(0, Relaxed) });
-        let interval = control.interval();
-        self.interval_ns.store(interval.as_nanos() as u64, Relaxed);
-        if !stalled.is_zero() {
-            tracing::debug!(?stalled, ?length, ?interval, "writes to the disk have stalled");
+        if let Some(interval) = control.observe(stall) {
+            self.congested_ns.store(self.ns_at(stall.ended), Relaxed);
+            self.interval_ns.store(interval.as_nanos() as u64, Relaxed);
+            tracing::debug!(?interval, "the disk is congested");
         }
     }
 }
@@ -178,7 +179,9 @@ pub struct LogPacer<'a> {
     disk: &'a DiskPacer,
     /// When the writes in flight started.
     in_flight: VecDeque<Instant>,
-    /// Set until the log's next turn.
+    /// Of the latest write that has completed.
+    latency: Duration,
+    /// Set until the log may write again.
     next_write: Option<Instant>,
     /// Likewise for the next step that creates or removes a segment.
     next_job_step: Option<Instant>,
@@ -191,6 +194,7 @@ impl<'a> LogPacer<'a> {
         LogPacer {
             disk,
             in_flight: VecDeque::new(),
+            latency: Duration::ZERO,
             next_write: None,
             next_job_step: None,
             lone_writes: LONE_WRITES,
@@ -255,7 +259,8 @@ impl<'a> LogPacer<'a> {
     /// Returns how long the oldest write has taken.
     pub fn write_finished(&mut self, now: Instant) -> Option<Duration> {
         let latency = now - self.in_flight.pop_front()?;
-        self.disk.observe(latency, now);
+        self.disk.observe(latency, self.latency, now);
+        self.latency = latency;
         Some(latency)
     }
 }

@@ -16,7 +16,10 @@ const BYTES_PER_S: u64 = 125_000_000;
 enum Limit {
     None,
     /// Each period admits its share of the rate and of the bandwidth, as in a cgroup.
-    Periodic(u64),
+    Periodic {
+        per_s: u64,
+        period_us: u64,
+    },
     /// A token bucket that starts with `credits`. A write that finds it empty waits for a multiple of
     /// `refill_us`.
     Bucket {
@@ -29,6 +32,10 @@ enum Limit {
         period_us: u64,
         stall_us: u64,
     },
+}
+
+fn cgroup(per_s: u64) -> Limit {
+    Limit::Periodic { per_s, period_us: PERIOD_US }
 }
 
 #[derive(Clone, Copy)]
@@ -72,9 +79,9 @@ impl Device {
         let mut at_us = now_us.max(self.admitted_us);
         match self.limit {
             Limit::None => {}
-            Limit::Periodic(per_s) => {
-                let periods = SECOND / PERIOD_US;
-                let next_us = (self.admitted_us + 1).next_multiple_of(PERIOD_US);
+            Limit::Periodic { per_s, period_us } => {
+                let periods = SECOND / period_us;
+                let next_us = (self.admitted_us + 1).next_multiple_of(period_us);
                 let is_used_up =
                     self.used >= per_s / periods || self.used_bytes >= BYTES_PER_S / periods;
                 if is_used_up || at_us >= next_us {
@@ -143,13 +150,13 @@ fn run(limit: Limit, load: Load) -> Outcome {
     let new_log =
         |_| Log { pacer: LogPacer::new(&pacer), waiting: vec![], writing: vec![], done_us: 0 };
     let mut logs: Vec<Log<'_>> = (0..load.logs).map(new_log).collect();
-    // Until when the checkpoint's thread is blocked, and whether for its turn.
+    // Until when the checkpoint's thread is blocked, and whether for its slot.
     let mut blocked_us = 0;
-    let mut has_turn = false;
+    let mut has_slot = false;
     let mut outcome = Outcome::default();
     for now_us in (0..SECONDS * SECOND).step_by(STEP_US as usize) {
         let now = pacer.epoch + Duration::from_micros(now_us);
-        if now_us == 2 * SECOND {
+        if now_us == 4 * SECOND {
             // The first stalls cannot be avoided.
             outcome.latencies_us.clear();
         }
@@ -157,13 +164,13 @@ fn run(limit: Limit, load: Load) -> Outcome {
         if !load.has_checkpoints || now_us % (10 * SECOND) < 5 * SECOND || now_us < blocked_us {
             continue;
         }
-        if has_turn {
+        if has_slot {
             blocked_us = device.submit(now_us, FILE_BYTES);
             outcome.file_writes += 1;
-        } else if let Some(turn) = pacer.reserve_file(now) {
-            blocked_us = pacer.ns_at(turn) / 1000;
+        } else if let Some(slot) = pacer.reserve_file(now) {
+            blocked_us = pacer.ns_at(slot) / 1000;
         }
-        has_turn = !has_turn;
+        has_slot = !has_slot;
     }
     outcome
 }
@@ -173,7 +180,7 @@ fn the_tail_is_flat_with_every_kind_of_limit() {
     for (per_s, logs) in [(500, 1), (500, 2), (3000, 2), (3000, 8)] {
         let smooth = Limit::Bucket { per_s, credits: 1, refill_us: STEP_US };
         let bursting = Limit::Bucket { per_s, credits: 30_000, refill_us: PERIOD_US };
-        for limit in [Limit::Periodic(per_s), smooth, bursting] {
+        for limit in [cgroup(per_s), smooth, bursting] {
             let p99_us = run(limit, Load { logs, ..CLIENTS }).percentile_us(99);
             assert!(p99_us <= 25_000, "{limit:?}, {logs} logs: {p99_us} µs");
         }
@@ -181,10 +188,20 @@ fn the_tail_is_flat_with_every_kind_of_limit() {
 }
 
 #[test]
-fn checkpoints_get_their_turns_without_stalling_the_logs() {
+fn a_limit_is_found_however_far_apart_its_stalls_are() {
+    // The log exceeds the first by a tenth. The second admits a second's writes at a time.
+    let slightly = Limit::Bucket { per_s: 3000, credits: 3000, refill_us: PERIOD_US };
+    let seldom = Limit::Periodic { per_s: 500, period_us: SECOND };
+    for limit in [slightly, seldom] {
+        let p99_us = run(limit, CLIENTS).percentile_us(99);
+        assert!(p99_us <= 25_000, "{limit:?}: {p99_us} µs");
+    }
+}
+
+#[test]
+fn checkpoints_get_their_slots_without_stalling_the_logs() {
     for (per_s, megabytes_per_s) in [(3000, 70), (500, 30)] {
-        let mut outcome =
-            run(Limit::Periodic(per_s), Load { logs: 2, has_checkpoints: true, ..CLIENTS });
+        let mut outcome = run(cgroup(per_s), Load { logs: 2, has_checkpoints: true, ..CLIENTS });
         let p99_us = outcome.percentile_us(99);
         assert!(p99_us <= 25_000, "{per_s} per second: {p99_us} µs");
         let written = outcome.file_writes * FILE_BYTES / (SECONDS / 2) / 1_000_000;
@@ -194,22 +211,25 @@ fn checkpoints_get_their_turns_without_stalling_the_logs() {
 
 #[test]
 fn one_client_is_never_held_back() {
-    assert!(!run(Limit::Periodic(500), Load { interval_us: None, ..CLIENTS }).has_held_back);
+    assert!(!run(cgroup(500), Load { interval_us: None, ..CLIENTS }).has_held_back);
 }
 
 #[test]
 fn a_disk_that_is_fast_or_slow_or_stalls_now_and_then_holds_nothing_back() {
     let slow = Limit::Bucket { per_s: 80, credits: 1, refill_us: STEP_US };
-    for limit in [Limit::None, slow, Limit::Noise { period_us: SECOND, stall_us: 300_000 }] {
+    for limit in [Limit::None, slow, Limit::Noise { period_us: SECOND, stall_us: 40_000 }] {
         assert!(!run(limit, CLIENTS).has_held_back, "{limit:?}");
     }
 }
 
 #[test]
 fn stalls_with_another_cause_cost_about_a_millisecond() {
-    for (period_us, stall_us) in [(100_000, 12_000), (50_000, 15_000), (230_000, 40_000)] {
-        let limit = Limit::Noise { period_us, stall_us };
-        let median_us = run(limit, CLIENTS).percentile_us(50);
-        assert!(median_us <= OPERATION_US + 1200, "{limit:?}: {median_us} µs");
+    let noises = [(100_000, 12_000), (50_000, 15_000), (230_000, 40_000), (SECOND, 300_000)];
+    for (period_us, stall_us) in noises {
+        for logs in [1, 8] {
+            let limit = Limit::Noise { period_us, stall_us };
+            let median_us = run(limit, Load { logs, ..CLIENTS }).percentile_us(50);
+            assert!(median_us <= OPERATION_US + 1200, "{limit:?}, {logs} logs: {median_us} µs");
+        }
     }
 }
