@@ -79,7 +79,8 @@ pub struct Limits {
     /// Beyond the limit, watchers read the previous values from the history.
     pub turn_previous_bytes: usize,
     /// One core holds all keys as long as the busy time of a member's cores, added up, is at most
-    /// this much per second.
+    /// this much per second. Batches grow with the load, so a core is half busy at a tenth of its
+    /// capacity.
     pub one_core_busy_us: u64,
     /// With fewer operations per second, no range is moved, because there are too few samples.
     pub balanced_operations_min: u32,
@@ -115,7 +116,7 @@ impl Limits {
         held_value_bytes: 4 << 20,
         turn_deliveries: 1 << 18,
         turn_previous_bytes: 4 << 20,
-        one_core_busy_us: 500_000,
+        one_core_busy_us: 750_000,
         balanced_operations_min: 100,
         turn_messages: u64::MAX,
     };

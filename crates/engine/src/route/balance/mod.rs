@@ -219,8 +219,8 @@ impl Balancer {
     }
 
     /// How many cores to use when a member's cores are busy for `busy_us` per second in total. With
-    /// the server's limits, a busy time just above 0.5 s gives 2 cores, 1 s (one saturated core)
-    /// gives 8, and 2 s gives 64. The result never exceeds `self.cores`.
+    /// the server's limits, a busy time just above 0.75 s gives 2 cores, 1 s (one saturated core)
+    /// gives 3, and 3 s gives 64. The result never exceeds `self.cores`.
     ///
     /// The number grows much faster than the load, because a saturated core hides how much more
     /// work is waiting. Too many cores cost some CPU time, whereas too few cost throughput.

@@ -23,8 +23,8 @@ struct Node {
     samplers: Vec<Sampler>,
     balancer: Balancer,
     is_cluster: bool,
-    /// The operations a second that keep one core half busy.
-    half_core_rate: u64,
+    /// The operations a second up to which one core holds all keys.
+    one_core_rate: u64,
     /// Each core's client connections, which all send equally many requests.
     connections: Vec<u64>,
     moves: usize,
@@ -39,7 +39,7 @@ impl Node {
             samplers: (0..32).map(|_| Sampler::default()).collect(),
             balancer: Balancer::new(32, cores, &Limits::SERVER),
             is_cluster: false,
-            half_core_rate: 14_000,
+            one_core_rate: 14_000,
             connections: vec![1; usize::from(cores)],
             moves: 0,
             operations: Vec::new(),
@@ -61,7 +61,7 @@ impl Node {
             let loads = loads.map(|load| Load { operations: load.operations * SCALE, ..load });
             let total: u64 = self.connections.iter().sum();
             let requests = self.connections.iter().map(|count| rate * count / total).collect();
-            let busy_us = 500_000 * rate / self.half_core_rate;
+            let busy_us = Limits::SERVER.one_core_busy_us * rate / self.one_core_rate;
             self.balancer.record(Second { keys: Distribution::new(loads), requests, busy_us });
             while let Some(Move { range, to }) = self.balancer.decide(&self.map, self.is_cluster) {
                 assert!(self.map.source(&range, to).is_some(), "{range:?} to {to:?}");
@@ -123,9 +123,9 @@ fn the_cores_in_use_follow_the_load() {
 #[test]
 fn the_load_is_the_time_that_operations_take_and_not_their_number() {
     let mut keys = uniform(0, 100_000);
-    let mut cheap = Node { half_core_rate: 100_000, ..Node::new(4) };
+    let mut cheap = Node { one_core_rate: 100_000, ..Node::new(4) };
     assert_eq!(cheap.run(6, 60_000, &mut keys), 0);
-    let mut costly = Node { half_core_rate: 1000, ..Node::new(4) };
+    let mut costly = Node { one_core_rate: 1000, ..Node::new(4) };
     costly.run(6, 2000, &mut keys);
     assert_eq!(costly.lanes(), [0, 1, 2, 3]);
 }
