@@ -101,7 +101,7 @@ impl Leases {
         match control {
             Control::Grant { lease, ttl_s } => {
                 self.granting.remove(lease);
-                self.ends.clock.grant(*lease, *ttl_s, 0, core.now_ms());
+                self.ends.clock.grant(*lease, *ttl_s, core.now_ms());
             }
             Control::LeaseOwner { user, .. } => {
                 let Some(count) = self.uncounted.get_mut(user) else { return };

@@ -113,7 +113,7 @@ impl Coordinator {
             // new leader does.
             self.leases.begin(core);
             for (lease, _) in core.control.leases.iter().filter(|(_, lease)| lease.ttl_s == 0) {
-                self.leases.ends.clock.grant(lease, 0, 0, core.now_ms() + ENDED_LEASE_MS);
+                self.leases.ends.clock.grant(lease, 0, core.now_ms() + ENDED_LEASE_MS);
             }
             self.leading.proposed.end_following(core, &mut self.leading.records, origin);
         } else {

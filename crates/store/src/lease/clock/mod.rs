@@ -119,9 +119,8 @@ impl Clock {
         Clock { leases, deadlines, log_due }
     }
 
-    /// Adds a lease with `left_s` seconds left; 0 means the full TTL.
-    pub fn grant(&mut self, id: LeaseId, ttl_s: i64, left_s: i64, now_ms: u64) {
-        self.insert(id, Lease::new(ttl_s, left_s, now_ms));
+    pub fn grant(&mut self, id: LeaseId, ttl_s: i64, now_ms: u64) {
+        self.insert(id, Lease::new(ttl_s, 0, now_ms));
     }
 
     /// Resets a lease to its full TTL. Returns `None` if the lease is unknown or has expired, even

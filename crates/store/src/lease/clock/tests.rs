@@ -26,8 +26,8 @@ fn a_clock_starts_with_the_logged_remaining_ttls() {
 #[test]
 fn an_expired_lease_is_reported_once_unless_retried() {
     let mut clock = Clock::default();
-    clock.grant(A, 10, 0, 1_000);
-    clock.grant(B, 5, 0, 1_000);
+    clock.grant(A, 10, 1_000);
+    clock.grant(B, 5, 1_000);
     assert_eq!(clock.expired(5_999, 9), []);
     assert!(clock.by_expiry().eq([B, A]));
     assert_eq!(clock.time_to_live(B, 5_999), Some(TimeToLive { granted_s: 5, remaining_s: 0 }));
@@ -49,7 +49,7 @@ fn an_expired_lease_is_reported_once_unless_retried() {
 #[test]
 fn renewal_fails_after_the_deadline() {
     let mut clock = Clock::default();
-    clock.grant(A, 10, 0, 0);
+    clock.grant(A, 10, 0);
     assert_eq!(clock.renew(A, 9_999), Some(Renewal { ttl_s: 10, must_log: false }));
     assert_eq!(clock.renew(A, 19_999), None, "expired, though not revoked yet");
     assert_eq!(clock.renew(B, 0), None);
@@ -77,7 +77,7 @@ fn a_renewal_must_be_logged_once_a_shorter_ttl_was_logged() {
 #[test]
 fn a_holder_that_renews_in_time_causes_no_record() {
     let mut clock = Clock::default();
-    clock.grant(A, 30, 0, 0);
+    clock.grant(A, 30, 0);
     for now_ms in (0..300_000).step_by(29_000) {
         assert_eq!(clock.take_times_to_log(now_ms, 9), []);
         assert_eq!(clock.renew(A, now_ms), Some(Renewal { ttl_s: 30, must_log: false }));
@@ -107,13 +107,15 @@ fn a_lease_that_nobody_renews_expires_although_leaders_keep_changing() {
 
 #[test]
 fn a_clean_shutdown_logs_the_remaining_ttls() {
-    let mut clock = Clock::default();
-    clock.grant(A, 100, 40, 0);
-    clock.grant(B, 60, 0, 0);
+    let mut table = Table::default();
+    table.grant(A, 100);
+    table.set_left(A, 40);
+    let mut clock = Clock::of(&table, 0);
+    clock.grant(B, 60, 0);
     assert_eq!(clock.time_to_live(A, 0), Some(TimeToLive { granted_s: 100, remaining_s: 40 }));
     assert_eq!(clock.all_remaining(3_100), [(B, 57), (A, 37)]);
     assert_eq!(clock.all_remaining(3_100), [], "they are logged already");
-    clock.grant(A, 9_000_000_000, 0, u64::MAX - 5);
+    clock.grant(A, 9_000_000_000, u64::MAX - 5);
     assert_eq!(clock.expired(u64::MAX - 1, 9), [B], "A's deadline saturates");
 }
 
@@ -147,7 +149,7 @@ fn run_random_history(seed: u64) {
         match next(8) {
             0 if !model.contains_key(&id) => {
                 let ttl_s = 2 + next(120) as i64;
-                clock.grant(id, ttl_s, 0, now_ms);
+                clock.grant(id, ttl_s, now_ms);
                 let deadline_ms = now_ms + ttl_s as u64 * 1000;
                 let known = ModelLease { ttl_s, deadline_ms, durable_s: ttl_s, ending: false };
                 model.insert(id, known);
