@@ -102,20 +102,24 @@ fn leadership_moves_when_the_leaders_disk_stalls() {
 }
 
 #[test]
-fn calls_to_a_single_member_fail_while_its_disk_is_stalled() {
+fn a_single_member_with_a_stalled_disk_fails_writes_and_renews_leases() {
     let mut server = common::Server::start();
     server.stop();
     let data = server.place.data();
     let mut disk = None;
     server.restart_with(|command| disk = Some(Disk::of(command, &data)));
     let disk = disk.expect("just created");
+    assert_eq!(server.call("/v3/lease/grant", &json!({ "ID": 7, "TTL": 120 })).0, 200);
+    let renew = || server.call("/v3/lease/keepalive", &json!({ "ID": 7 })).1;
     disk.set(Health::Stalled);
-    let put = json!({ "key": b64("key") });
+    assert_eq!(renew()["result"]["TTL"], "120");
+    let put = json!({ "key": b64("key"), "lease": 7 });
     let (_, response) = server.call("/v3/kv/put", &put);
     assert_eq!(response["message"], "etcdserver: request timed out");
     let (_, response) = server.call("/v3/maintenance/defragment", &json!({}));
     assert!(response.to_string().contains("has been stalled for"), "{response}");
     assert_eq!(server.get("other"), None, "reads work");
+    assert_eq!(renew()["result"]["TTL"], "120", "a renewal waits for no earlier write");
     disk.set(Health::Healthy);
     wait_until("it accepts writes", || server.call("/v3/kv/put", &put).0 == 200);
 }
