@@ -1,5 +1,5 @@
 // Preloaded into the server under callgrind. It slows down the monotonic clock of the core's thread, and lets the test switch
-// the counting on and off from within that thread. There must be only one core.
+// the counting on and off from within that thread, or advance that clock by a second. There must be only one core.
 //
 // The file $COMMAND_FILE holds one byte. The core executes it when it next reads the clock, and then resets it to '.'.
 
@@ -37,6 +37,7 @@ static bool is_core(void) {
 static void execute(char letter) {
   switch (letter) {
     case 's': divisor = SLOWDOWN; break;
+    case 't': shown_ns += NS_PER_S; break;
     case '+': CALLGRIND_START_INSTRUMENTATION; break;
     case '-': CALLGRIND_STOP_INSTRUMENTATION; break;
     case '0': is_counting = true; CALLGRIND_ZERO_STATS; break;
