@@ -4,12 +4,13 @@ The capacity is the largest number of nodes for which `cored-loadgen k8s-cluster
 below 100 ms, and a p99 of pages below 1 s. A run lasts three compaction intervals, of which the last two end in a
 compaction. The search doubles or halves the nodes, and then bisects. cored finally runs at 80 % of its capacity.
 
-Each member has a cgroup of its own, which limits its disk once the objects have been written. Needs root. The report is
+Each member has a volume of its own, which is limited once the objects have been written. Needs root. The report is
 rewritten after each run. With Kubernetes' interval, a search takes about two hours, and there are eight.
 """
 
 import contextlib
 import dataclasses
+import itertools
 import json
 import math
 import os
@@ -22,7 +23,7 @@ from common.report import goal, number, ratio, table
 from common.servers import Servers
 from common.stalls import probe_disk, quantile
 from common.system import CPUS
-from harness import Volume
+from common.volumes import LIMITS, create_volume
 
 TITLE = "Capacity on a cloud disk"
 DURATION = "about 16 hours"
@@ -44,14 +45,16 @@ CPU_BOUND_SHARE = 0.75
 class Setup:
     members: int
     iops: int
+    limit: str = "periodic"
 
     def __str__(self):
-        return f"{self.members} member{'s' * (self.members > 1)}, {self.iops:,} IOPS"
+        return f"{self.members} member{'s' * (self.members > 1)}, {self.iops:,} IOPS, {self.limit}"
 
 
 @dataclasses.dataclass
 class Run:
     nodes: int
+    write_p50_ms: float
     write_p99_ms: float
     page_p99_ms: float
     updates: int
@@ -80,7 +83,7 @@ def measure(server, binary, setup, nodes, options):
     flags = (f"k8s-cluster --keys {nodes * OBJECTS_PER_NODE} --compact-interval {interval_s}s --warmup {warmup_s}s "
              f"--duration {3 * interval_s}s")  # fmt: skip
     with contextlib.ExitStack() as stack:
-        volumes = [stack.enter_context(Volume()) for _ in range(setup.members)]
+        volumes = [stack.enter_context(create_volume(setup.limit, f"{server}-{member}.data")) for member in range(setup.members)]
         wrappers = [volume.wrapper for volume in volumes]
         servers = stack.enter_context(Servers(server, binary, setup.members, options.loadgen, wrappers, quota_backend_bytes=64 << 30))
         loadgen = subprocess.Popen(servers.load_command(None, flags) + ["--patience=10s"], stdout=subprocess.PIPE)
@@ -101,6 +104,7 @@ def measure(server, binary, setup, nodes, options):
     writes, written_bytes = max(written)
     run = Run(
         nodes=nodes,
+        write_p50_ms=kinds["lease"]["response_ms"]["p50"],
         write_p99_ms=max(kinds[kind]["response_ms"]["p99"] for kind in ("lease", "pod")),
         page_p99_ms=kinds["page"]["response_ms"]["p99"],
         updates=kinds["lease"]["ok"] + kinds["pod"]["ok"],
@@ -141,7 +145,7 @@ def next_nodes(server, runs, options):
 def text(results, margins, options, report):
     body = (
         f"The [`k8s-cluster` preset](../README.md#the-load-generator) with a compaction interval of {options.interval:g} s, on "
-        f"volumes of {BYTES_PER_S / 1e6:g} MB/s, limited by cgroups that the servers cannot see. "
+        f"volumes of {BYTES_PER_S / 1e6:g} MB/s, whose limits the servers cannot see. "
         "The capacity is the largest number of nodes without failures, and with a p99 "
         f"below {WRITE_P99_MS} ms for writes and {PAGE_P99_MS:,} ms for pages. Latencies count from when a request was due. "
         f"All members and the load generator share the {CPUS} CPUs and one device. Each figure comes from one run.\n"
@@ -167,14 +171,14 @@ def text(results, margins, options, report):
             goals.append(goal(label, run.write_p99_ms, "≤", round(max(25, 1.5 * disk_p99_ms))))
         body += "\n" + table(["cored", "measured", "goal", "met"], goals)
         lines = {server: sorted((run.nodes, run.write_p99_ms) for run in runs) for server, runs in servers.items() if runs}
-        if lines:
+        if any(len(points) > 1 for points in lines.values()):
             svg = log_chart(f"p99 of writes (ms): {setup}", "nodes", lines, 10, ("limit", WRITE_P99_MS))
-            chart = report.add_chart(f"{setup.members}-{setup.iops}", "The p99 of writes by the number of nodes", svg)
+            chart = report.add_chart(f"{setup.members}-{setup.iops}-{setup.limit}", "The p99 of writes by the number of nodes", svg)
             body += f"\n{chart}\n"
         body += "\n" + table(
-            ["server", "nodes", "p99 of writes (ms)", "of pages", "failures", "disk writes/s", "MB/s", "servers' CPUs", "load generator's"],
-            [[server, f"{run.nodes:,}", number(run.write_p99_ms), number(run.page_p99_ms), f"{run.failures:,}", number(run.writes_per_s),
-              number(run.bytes_per_s / 1e6), number(run.server_cpu), number(run.loadgen_cpu)]
+            ["server", "nodes", "p50 of writes (ms)", "p99", "p99 of pages", "failures", "disk writes/s", "MB/s", "servers' CPUs", "load generator's"],
+            [[server, f"{run.nodes:,}", *map(number, [run.write_p50_ms, run.write_p99_ms, run.page_p99_ms]), f"{run.failures:,}",
+              *map(number, [run.writes_per_s, run.bytes_per_s / 1e6, run.server_cpu, run.loadgen_cpu])]
              for server, runs in servers.items() for run in sorted(runs, key=lambda run: run.nodes)],
         )  # fmt: skip
     return body
@@ -205,7 +209,8 @@ def search(setup, binaries, runs, options):
 
 def add_flags(parser):
     parser.add_etcd(required=False)
-    parser.add_argument("--baseline", type=os.path.abspath, help="another cored to measure as well")
+    parser.add_baseline()
+    parser.add_argument("--limits", nargs="+", choices=LIMITS, default=["periodic"], help="the others need qemu-storage-daemon; default: periodic")
     parser.add_argument("--members", type=integers, default=[1, 3], help="default: 1,3")
     parser.add_argument("--iops", type=integers, default=[3000, 500], help="default: 3000,500")
     parser.add_size("--interval", float, default=300, quick=1, help="seconds between compactions")
@@ -215,16 +220,14 @@ def add_flags(parser):
 
 
 def run(options, report):
-    binaries = dict(options.binaries)
-    if options.baseline:
-        binaries["baseline"] = options.baseline
     results = {}
     margins = {}
-    for setup in [Setup(members, iops) for iops in options.iops for members in options.members]:
-        runs = {server: [] for server in binaries}
+    for limit, iops, members in itertools.product(options.limits, options.iops, options.members):
+        setup = Setup(members, iops, limit)
+        runs = {server: [] for server in options.binaries}
         results[setup] = runs
         with report.step(setup):
-            for _ in search(setup, binaries, runs, options):
+            for _ in search(setup, options.binaries, runs, options):
                 report.write(text(results, margins, options, report))
             if not options.nodes and capacity(runs["cored"]):
                 margins[setup] = at_margin(setup, runs["cored"], options)

@@ -1,7 +1,8 @@
 """Compares etcd and cored with one member and with three, for the README's table and chart.
 
 - memory after the same number of puts, and that of an idle store;
-- puts from one client and from 1,000, and linearizable ranges: throughput, latency, and the CPU time of all members;
+- puts from 1, 8 and 1,000 clients and at a moderate rate, and linearizable ranges: throughput, latency, and the CPU time
+  of all members;
 - with one member: etcd's own load tool, and the restart after kill -9;
 - with three: the latency of puts at fixed rates, which double until the cluster cannot keep up;
 - with three: the longest gap between acknowledged puts of four writers with a one-second timeout, when the leader is killed,
@@ -11,6 +12,7 @@ For a steady state, the loads overwrite existing keys, and both servers compact 
 Ratios are computed within a round, whose rows follow each other within seconds. The report shows their medians.
 """
 
+import contextlib
 import http.client
 import json
 import re
@@ -27,12 +29,12 @@ from common.system import memory_mib
 from harness import b64, until
 
 TITLE = "One member and three: etcd and cored"
-DURATION = "12 minutes"
+DURATION = "15 minutes"
 NEEDS = "etcd and its tool `benchmark`"
 
-SERVERS = ["etcd", "cored"]
 SIZES = {1: "One member", 3: "Three members"}
 SATURATED = "--clients 1000 --conns 99"
+MODERATE_RATE = 2000
 WRITERS = 4
 FIRST_RATE = 500
 # A cluster keeps up with a rate if it completes this share of it.
@@ -44,6 +46,10 @@ FIGURES = {
     "put cpu": "put, 1,000 clients: CPU (µs)",
     "put p99": "put, 1,000 clients: p99 (ms)",
     "benchmark rate": "put, 1,000 clients of etcd's benchmark: per second",
+    "moderate cpu": f"put, {MODERATE_RATE:,} per second: CPU (µs)",
+    "moderate p50": f"put, {MODERATE_RATE:,} per second: p50 (ms)",
+    "moderate p99": f"put, {MODERATE_RATE:,} per second: p99 (ms)",
+    "put-8 rate": "put, 8 clients: per second",
     "put-1 p50": "put, one client: p50 (µs)",
     "put-1 p99": "put, one client: p99 (µs)",
     "range rate": "range, 1,000 clients: per second",
@@ -124,8 +130,9 @@ class Comparison:
     def __init__(self, options):
         self.options = options
         self.figures = {}
+        self.names = [name for name in ("etcd", "cored", "baseline") if name in options.binaries]
         # The latencies in ms, by server and rate.
-        self.curves = {server: {} for server in SERVERS}
+        self.curves = {server: {} for server in self.names}
         self.compaction_s = max(1, round(options.seconds / 2))
         self.puts = 5000 if options.quick else 300_000
         self.keys = 1000 if options.quick else 100_000
@@ -135,7 +142,7 @@ class Comparison:
 
     def note(self, row, servers, **figures):
         shown = "  ".join(f"{name} {number(value)}" for name, value in figures.items())
-        print(f"{len(servers.processes)} × {servers.name:<6}{row:<10}{shown}", flush=True)
+        print(f"{len(servers.processes)} × {servers.name:<9}{row:<10}{shown}", flush=True)
         for name, value in figures.items():
             self.figures.setdefault((len(servers.processes), f"{row} {name}", servers.name), []).append(value)
 
@@ -146,9 +153,9 @@ class Comparison:
         latencies = {name: found["response_ms"][name] / latency_unit_ms for name in ("p50", "p99")}
         self.note(row, servers, rate=found["per_s"], cpu=result["cpu"]["server_us_per_op"], **latencies)
 
-    def sweep(self, pair):
+    def sweep(self, clusters):
         seconds = self.options.seconds
-        remaining = list(pair)
+        remaining = list(clusters)
         rate = FIRST_RATE
         while remaining:
             for servers in list(remaining):
@@ -176,30 +183,32 @@ class Comparison:
             total = round(1.2 * self.options.seconds * rate)
         self.note("benchmark", servers, rate=rate)
 
-    def idle(self, pair):
-        for servers in pair:
+    def idle(self, clusters):
+        for servers in clusters:
             servers.load(0, f"fill --keys {self.keys} --clients 16")
         # Background work settles in the first half.
         time.sleep(self.options.seconds / 2)
-        before_s = [servers.cpu_s() for servers in pair]
+        before_s = [servers.cpu_s() for servers in clusters]
         time.sleep(self.options.seconds / 2)
-        for servers, before in zip(pair, before_s):
+        for servers, before in zip(clusters, before_s):
             percent = 100 * (servers.cpu_s() - before) / (self.options.seconds / 2) / len(servers.processes)
             self.note("idle", servers, rss=rss_mib(servers), percent=percent)
 
     def measure(self, members):
-        for server in SERVERS:
+        for server in self.names:
             with self.start(server, members) as servers:
                 servers.load(None, f"put {SATURATED} --keys {self.keys} --requests {self.puts}")
                 self.note("memory", servers, rss=rss_mib(servers))
         compaction = {"auto_compaction_mode": "periodic", "auto_compaction_retention": f"{self.compaction_s}s"}
-        with self.start("etcd", members, **compaction) as etcd, self.start("cored", members, **compaction) as cored:
+        with contextlib.ExitStack() as stack:
+            clusters = [stack.enter_context(self.start(server, members, **compaction)) for server in self.names]
+
             def turns(rounds):
                 for round_index in range(rounds):
-                    yield from take_turns([etcd, cored], round_index)
+                    yield from take_turns(clusters, round_index)
 
             # The light loads come first, so that they do not pay for background work after a saturated one.
-            self.idle([etcd, cored])
+            self.idle(clusters)
             for servers in turns(self.options.kills):
                 if members == 1:
                     self.note("restart", servers, ms=1000 * servers.restart(0))
@@ -208,8 +217,13 @@ class Comparison:
                     self.note(row, servers, ms=failover_ms(servers, signal_number))
             for servers in turns(self.options.rounds):
                 self.load("put-1", servers, servers.leader(), "put", "--clients 1", latency_unit_ms=0.001)
+            for servers in turns(self.options.rounds):
+                self.load("moderate", servers, None, "put", f"{SATURATED} --rate {MODERATE_RATE}")
             if members == 3:
-                self.sweep([etcd, cored])
+                self.sweep(clusters)
+            else:
+                for servers in turns(self.options.rounds):
+                    self.load("put-8", servers, None, "put", "--clients 8")
             for kind in ["put"] if members == 1 else ["range", "put"]:
                 for servers in turns(self.options.rounds):
                     self.load(kind, servers, None, kind, SATURATED)
@@ -222,7 +236,7 @@ class Comparison:
         return values and statistics.median(values)
 
     def ratio(self, members, figure):
-        etcd, cored = (self.figures.get((members, figure, server), []) for server in SERVERS)
+        etcd, cored = (self.figures.get((members, figure, server), []) for server in ("etcd", "cored"))
         ratios = [ours / theirs for theirs, ours in zip(etcd, cored)]
         return statistics.median(ratios) if ratios else None
 
@@ -230,9 +244,9 @@ class Comparison:
         rates = sorted({rate for curve in self.curves.values() for rate in curve})
         if not rates:
             return ""
-        lines = {server: [(rate, it["p99"]) for rate, it in self.curves[server].items()] for server in reversed(SERVERS)}
+        lines = {server: [(rate, it["p99"]) for rate, it in self.curves[server].items()] for server in ("cored", "etcd")}
         svg = log_chart("Put latency with three members, p99 (ms)", "puts per second", lines, 10)
-        columns = [(server, quantile) for quantile in ("p50", "p99") for server in SERVERS]
+        columns = [(server, quantile) for quantile in ("p50", "p99") for server in self.names]
         rows = []
         for rate in rates:
             rows.append([f"{rate:,}", *(number(self.curves[server].get(rate, {}).get(quantile)) for server, quantile in columns)])
@@ -255,9 +269,9 @@ class Comparison:
             rows = []
             for figure, label in FIGURES.items():
                 if (members, figure, "cored") in self.figures:
-                    medians = [number(self.median(members, figure, server)) for server in SERVERS]
+                    medians = [number(self.median(members, figure, server)) for server in self.names]
                     rows.append([label.format(puts=self.puts, keys=self.keys), *medians, number(self.ratio(members, figure))])
-            body += table([title, *SERVERS, "ratio"], rows) + "\n"
+            body += table([title, *self.names, "cored / etcd"], rows) + "\n"
         body += self.curves_text(report)
         return body + table(["cored with three members", "measured", "goal", "met"], [
             goal("put, 1,000 clients: CPU / etcd's", self.ratio(3, "put cpu"), "≤", 0.3),
@@ -272,6 +286,7 @@ class Comparison:
 
 def add_flags(parser):
     parser.add_etcd(required=True)
+    parser.add_baseline()
     parser.add_size("--rounds", int, default=3, quick=1, help="how often each load is measured")
     parser.add_size("--seconds", float, default=10, quick=0.3, help="the length of a measurement")
     parser.add_size("--kills", int, default=5, quick=1, help="how often each restart and outage is measured")

@@ -8,8 +8,10 @@ The report is rewritten after each server.
 """
 
 import collections
+import contextlib
 import json
 import os
+import pathlib
 import subprocess
 import time
 
@@ -51,11 +53,28 @@ def sample(servers, threads, seconds):
         "uncached_mib": memory["anon_mib"] - metrics.get("cored_value_cache_bytes", 0) / 2**20,
         "used_mib": metrics["etcd_mvcc_db_total_size_in_use_in_bytes"] / 2**20,
         "wal_mib": disk_mib(f"{servers.data_dir(0)}/member/wal"),
+        "files": checkpoint_files(servers.data_dir(0)),
     }
 
 
+def checkpoint_files(data_dir):
+    """Their sizes by name. No file is modified, so its largest size is what was written to it."""
+    sizes = {}
+    for path in pathlib.Path(data_dir).glob("member/checkpoint/*"):
+        with contextlib.suppress(FileNotFoundError):
+            sizes[path.name] = path.stat().st_size
+    return sizes
+
+
+def file_bytes_written(samples, suffix):
+    largest = collections.Counter()
+    for it in samples:
+        largest |= it["files"]
+    return sum(size - samples[0]["files"].get(name, 0) for name, size in largest.items() if name.endswith(suffix))
+
+
 def measure(server, binary, options):
-    """Returns the load generator's result, with `peaks` ({size: [its peak in each period]}) and `amplification`.
+    """Returns the load generator's result, with `peaks` ({size: [its peak in each period]}) and `amplification` by part.
 
     For cored, it also has `cores` (see `blocked_cores`), `phases` (see `split_latencies`) and `wal` (bytes per write, and
     writes per second).
@@ -95,7 +114,9 @@ def evaluate(server, result, samples, warmup_s, window_s):
     assert len(window) > 1, "the server's metrics were unavailable"
     grown = {name: window[-1][name] - window[0][name] for name in ("at", "written_bytes", *COUNTERS)}
     result["peaks"] = {size: [max((it[size] for it in period), default=0) for period in periods] for size in SIZES}
-    result["amplification"] = ratio(grown["written_bytes"], grown["changed_bytes"])
+    parts = {"WAL": grown["wal_bytes"], "values": file_bytes_written(window, ".values"), "index": file_bytes_written(window, ".blocks")}
+    written = {"all": grown["written_bytes"], **parts, "other": grown["written_bytes"] - sum(parts.values())}
+    result["amplification"] = {part: ratio(size, grown["changed_bytes"]) for part, size in written.items()}
     if server == "cored":
         result["cores"] = blocked_cores(window)
         result["phases"] = split_latencies(samples, result["begun_unix_s"])
@@ -175,7 +196,7 @@ def text(results, options):
         body += table(["cored", "measured", "goal", "met"], [
             goal("p99 of all requests (ms)", cored["kinds"]["all"]["response_ms"]["p99"], "≤", max(25, round(3 * p99["probe"]))),
             goal("p99 during background work / without", ratio(p99["background"], p99["quiet"]), "≤", 1.5),
-            goal("Bytes written per byte changed", cored["amplification"], "≤", 5),
+            goal("Bytes written per byte changed", cored["amplification"]["all"], "≤", 3.5),
             goal("Problems: failed requests, missed events, or a lower rate", len(problems_of("", cored)), "≤", 0),
             goal("Peak of anonymous memory without the cache (MiB)", max(peaks["uncached_mib"]), "≤", 763),
             goal("The same: second half / first half", growth(peaks["uncached_mib"]), "≤", 1.1),
@@ -193,7 +214,9 @@ def text(results, options):
         [server, *(number(100 * cpu[it] / result["window_s"]) for it in ("server_s", "own_s")), number(cpu["foreign_percent"])]
         for server, result in results.items() if (cpu := result["cpu"])
     ])  # fmt: skip
-    body += "\n" + table(["server", "bytes written per byte changed"], [[server, number(it["amplification"])] for server, it in results.items()])
+    body += "\n" + table(["bytes written per byte changed", "all", "WAL", "values", "index", "other"], [
+        [server, *map(number, result["amplification"].values())] for server, result in results.items()
+    ])  # fmt: skip
     minutes = [f"{options.minutes * (period + 1) / PERIODS:.3g}" for period in range(PERIODS)]
     return body + "\n" + table(["peak (MiB) until minute", *minutes], [
         [f"{server}, {label}", *(f"{peak:,.0f}" for peak in result["peaks"][size])]
@@ -203,6 +226,7 @@ def text(results, options):
 
 def add_flags(parser):
     parser.add_etcd(required=False)
+    parser.add_baseline()
     parser.add_size("--keys", int, default=1_000_000, quick=10_000, help="objects, ten per node")
     parser.add_size("--minutes", float, default=10, quick=0.1, help="the length of each server's load")
 

@@ -13,7 +13,7 @@ class Parser(argparse.ArgumentParser):
         super().__init__(f"perf/run {name}", description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
         self.name = name
         self.quick_defaults = {}
-        self.set_defaults(etcd_dir=None)
+        self.set_defaults(etcd_dir=None, baseline=None, limits=[])
         self.add_argument("--quick", action="store_true", help="a smoke test, whose report goes to --dir")
         self.add_path("--cored", "target/release/cored", "the server")
         self.add_path("--loadgen", "target/release/cored-loadgen", "the load generator")
@@ -29,6 +29,9 @@ class Parser(argparse.ArgumentParser):
             help += "; without it, only cored runs"
         self.add_argument("--etcd-dir", type=os.path.abspath, required=required, help=help)
 
+    def add_baseline(self):
+        self.add_argument("--baseline", type=os.path.abspath, help="another cored to measure as well, such as the last release")
+
     def add_size(self, flag, type, default, quick, help):
         """Adds a flag that has another default with --quick."""
         action = self.add_argument(flag, type=type, default=default, help=f"{help}; default: {default}")
@@ -43,6 +46,8 @@ class Parser(argparse.ArgumentParser):
             directory = options.dir if options.quick else ROOT / "perf/reports"
             options.report = f"{directory}/{self.name}.md"
         options.binaries = {"cored": options.cored}
+        if options.baseline:
+            options.binaries["baseline"] = options.baseline
         if options.etcd_dir:
             options.binaries["etcd"] = f"{options.etcd_dir}/etcd"
         for binary in [*options.binaries.values(), options.loadgen]:

@@ -1,15 +1,19 @@
 """Writes a report in Markdown: the conditions of the run, tables, charts and problems."""
 
 import contextlib
+import json
 import os
 import pathlib
 import re
 import subprocess
 import sys
+import tempfile
 import time
 
 from common import ROOT
 from common.system import CPUS, cpu_model
+from common.volumes import LIMITS
+from harness import Process, free_ports, member_flags, url
 
 
 class Report:
@@ -53,12 +57,32 @@ class Report:
 def conditions(options):
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     yield f"{CPUS} CPUs ({cpu_model()}) and {memory_gib:.0f} GiB for the servers and the load generator, Linux {os.uname().release}"
-    yield f"cored: commit {commit()}"
+    yield f"cored: commit {commit()}, with {io_methods(options.cored)}"
+    if options.baseline:
+        version = subprocess.check_output([options.baseline, "--version"], text=True)
+        release = re.search(r"cored Version: ([\d.]+)", version)[1]
+        yield f"baseline: cored {release}, with {io_methods(options.baseline)}"
     if "etcd" in options.binaries:
         yield subprocess.check_output([options.binaries["etcd"], "--version"], text=True).splitlines()[0]
+    limits = "; ".join(f"*{limit}* is {LIMITS[limit]}" for limit in options.limits)
+    yield f"Disk limits: {limits or 'none besides those of the machine'}"
     # Paths mean nothing on another machine.
     arguments = re.sub(r" --(cored|loadgen|etcd-dir|dir|report|baseline)[= ]\S+", "", " ".join(sys.argv[1:]))
     yield f"`perf/run {arguments}`"
+
+
+def io_methods(binary):
+    """Starts a server in the current directory, and returns what it has selected."""
+    client, peer = free_ports(2)
+    with tempfile.TemporaryDirectory(dir=".") as directory:
+        flags = member_flags("probe", url(client), url(peer), data_dir=f"{directory}/data", log_format="json")
+        server = Process([binary, *flags], f"{directory}/log")
+        try:
+            server.wait_ready()
+        finally:
+            server.kill_and_wait()
+        line = re.search(r".*selected the I/O methods.*", pathlib.Path(server.log).read_text())[0]
+    return "{sockets} for sockets and {logs} for the WAL".format_map(json.loads(line))
 
 
 def commit():

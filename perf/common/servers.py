@@ -11,9 +11,9 @@ from common.system import process_counters
 from harness import TIMEOUT_S, Cluster, b64, call, create_certificates, free_ports, until, url
 
 
-def take_turns(pair, round_index):
-    """Reverses the order of two servers in every second round, so that neither always runs first."""
-    return pair[::-1] if round_index % 2 else pair
+def take_turns(servers, round_index):
+    """Reverses their order in every second round, so that none always runs first."""
+    return servers[::-1] if round_index % 2 else servers
 
 
 class Servers(Cluster):
