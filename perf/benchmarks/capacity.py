@@ -1,7 +1,7 @@
 """Finds how many Kubernetes nodes cored and etcd carry on a disk that is limited like a cloud volume.
 
 The capacity is the largest number of nodes for which `cored-loadgen k8s-cluster` has no failed request, a p99 of writes
-below 100 ms, and a p99 of pages below 1 s. A run lasts three compaction intervals, of which the last two end in a
+below 100 ms, and a p99 of pages below 1 s. A run lasts several compaction intervals, of which all but the first have a
 compaction. The search doubles or halves the nodes, and then bisects. cored finally runs at 80 % of its capacity.
 
 Each member has a volume of its own, which is limited once the objects have been written. Needs root. The report is
@@ -32,6 +32,7 @@ NEEDS = "root, and optionally etcd"
 BYTES_PER_S = 125_000_000
 WRITE_P99_MS = 100
 PAGE_P99_MS = 1000
+INTERVALS = 3
 OBJECTS_PER_NODE = 10
 # cored should carry this many times as many nodes as etcd, so etcd starts with that many times fewer.
 GOAL_FACTOR = 10
@@ -76,12 +77,12 @@ def has_watchers(servers):
     return servers.metrics(0)["etcd_debugging_mvcc_watcher_total"] > 0
 
 
-def measure(server, binary, setup, nodes, options):
+def measure(server, binary, setup, nodes, options, intervals=INTERVALS):
     interval_s = options.interval
     # The warm-up shifts the window, so that it includes the work of the last compaction.
     warmup_s = max(interval_s / 3, 1)
     flags = (f"k8s-cluster --keys {nodes * OBJECTS_PER_NODE} --compact-interval {interval_s}s --warmup {warmup_s}s "
-             f"--duration {3 * interval_s}s")  # fmt: skip
+             f"--duration {intervals * interval_s}s")  # fmt: skip
     with contextlib.ExitStack() as stack:
         volumes = [stack.enter_context(create_volume(setup.limit, f"{server}-{member}.data")) for member in range(setup.members)]
         wrappers = [volume.wrapper for volume in volumes]
@@ -144,7 +145,7 @@ def next_nodes(server, runs, options):
 
 def text(results, margins, options, report):
     body = (
-        f"The [`k8s-cluster` preset](../README.md#the-load-generator) with a compaction interval of {options.interval:g} s, on "
+        f"The [`k8s-cluster` preset](../README.md#the-load-generator) for {options.intervals} compaction intervals of {options.interval:g} s, on "
         f"volumes of {BYTES_PER_S / 1e6:g} MB/s, whose limits the servers cannot see. "
         "The capacity is the largest number of nodes without failures, and with a p99 "
         f"below {WRITE_P99_MS} ms for writes and {PAGE_P99_MS:,} ms for pages. Latencies count from when a request was due. "
@@ -186,7 +187,7 @@ def text(results, margins, options, report):
 
 def at_margin(setup, runs, options):
     """Runs cored at 80 % of its capacity. Returns that run, and the p99 of the same writes on the idle, unlimited disk."""
-    run = measure("cored", options.cored, setup, round(0.8 * capacity(runs)), options)
+    run = measure("cored", options.cored, setup, round(0.8 * capacity(runs)), options, options.intervals)
     os.sync()
     latencies = probe_disk("probe", run.bytes_per_s / run.writes_per_s, run.writes_per_s, options.interval / 3)
     return run, quantile(latencies, 0.99)
@@ -202,7 +203,7 @@ def search(setup, binaries, runs, options):
         server = searching.pop(0)
         nodes = next_nodes(server, runs[server], options)
         if nodes:
-            runs[server].append(measure(server, binaries[server], setup, nodes, options))
+            runs[server].append(measure(server, binaries[server], setup, nodes, options, options.intervals))
             searching.append(server)
             yield
 
@@ -214,6 +215,7 @@ def add_flags(parser):
     parser.add_argument("--members", type=integers, default=[1, 3], help="default: 1,3")
     parser.add_argument("--iops", type=integers, default=[3000, 500], help="default: 3000,500")
     parser.add_size("--interval", float, default=300, quick=1, help="seconds between compactions")
+    parser.add_argument("--intervals", type=int, default=INTERVALS, help=f"the length of a run; default: {INTERVALS}")
     parser.add_argument("--start", type=int, default=100_000, help="the nodes of a search's first run, for etcd a tenth; default: 100,000")
     parser.add_argument("--precision", type=float, default=1.2, help="a search ends when its bounds differ by this factor")
     parser.add_size("--nodes", integers, default=None, quick="1000", help="instead of a search, run these (etcd: a tenth) until one is too many")
