@@ -7,8 +7,11 @@
 //! the stalls continue all the same       zero, because they have another cause
 //! ```
 //!
-//! The last rule keeps wrong guesses from adding up. A disk that is only slow, or whose limit is
-//! smooth, does not stall: records then form larger groups behind the write in flight anyway.
+//! An interval of more than a millisecond first gets a *trial* of one second. It has helped if the
+//! stalls end, and then return.
+//!
+//! A disk that is only slow, or whose limit is smooth, does not stall: records then form larger groups
+//! behind the write in flight anyway.
 
 use std::time::{Duration, Instant};
 
@@ -18,16 +21,36 @@ const STALLED_DIVISOR: u32 = 20;
 
 /// The disk is congested once a series has this many stalls, and has lasted this long.
 const SERIES_STALLS: u32 = 3;
-const SERIES_TIME: Duration = Duration::from_millis(400);
+const SERIES_TIME: Duration = Duration::from_millis(300);
+
+/// A wrong guess may cost this much without a trial.
+const CHEAP: Duration = Duration::from_millis(1);
 
 /// A longer wait would be as bad as the stalls.
 const INTERVAL_MAX: Duration = Duration::from_millis(16);
 
 /// The time in which an interval shrinks to zero.
-const PROBE_TIME: Duration = Duration::from_secs(60);
+const TRIAL_LIFETIME: Duration = Duration::from_secs(1);
+const LIFETIME: Duration = Duration::from_secs(60);
 
-/// Congestion this soon after a new interval shows that it does not help.
-const TRIAL_TIME: Duration = Duration::from_secs(10);
+/// An interval has helped if the stalls return within this time after its end. A token bucket first
+/// spends what it has saved.
+const RETURN_TIME: Duration = Duration::from_secs(5);
+
+/// The least time between two writes, which shrinks to zero during its lifetime.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Interval {
+    pub length: Duration,
+    pub began: Instant,
+    pub lifetime: Duration,
+}
+
+impl Interval {
+    pub(super) fn remaining_share(&self, now: Instant) -> f64 {
+        let progress = (now - self.began).div_duration_f64(self.lifetime).min(1.0);
+        1.0 - progress * progress
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stall {
@@ -47,13 +70,13 @@ struct Series {
 #[derive(Debug, Default)]
 pub(super) struct CongestionControl {
     series: Option<Series>,
-    /// When the current interval was chosen, unless it is zero.
-    paced_since: Option<Instant>,
+    /// The latest interval, unless it was zero.
+    latest: Option<Interval>,
 }
 
 impl CongestionControl {
     /// Returns the new interval, if this stall shows congestion.
-    pub(super) fn observe(&mut self, stall: Stall) -> Option<Duration> {
+    pub(super) fn observe(&mut self, stall: Stall) -> Option<Interval> {
         let now = stall.ended;
         let series = match self.series.take() {
             Some(series) if now - series.ended <= stall.length * STALLED_DIVISOR => {
@@ -62,24 +85,27 @@ impl CongestionControl {
             _ => Series { first: stall, ended: now, stalls: 1 },
         };
         // These are whole periods of the limiter, so they show its rate.
-        let length = now - series.first.ended;
-        if series.stalls < SERIES_STALLS || length < SERIES_TIME {
+        let lasted = now - series.first.ended;
+        if series.stalls < SERIES_STALLS || lasted < SERIES_TIME {
             self.series = Some(series);
             return None;
         }
         let writes = stall.writes.saturating_sub(series.first.writes).max(1);
-        let interval = length.mul_f64(1.5 / writes as f64);
-        let has_failed = self.paced_since.take().is_some_and(|since| now - since < TRIAL_TIME);
-        if has_failed || interval > INTERVAL_MAX {
-            return Some(Duration::ZERO);
+        let length = lasted.mul_f64(1.5 / writes as f64);
+        let lifetime = if length <= CHEAP { LIFETIME } else { TRIAL_LIFETIME };
+        let mut next = Interval { length, began: now, lifetime };
+        let mut is_useless = length > INTERVAL_MAX;
+        if let Some(latest) = self.latest.take() {
+            let calm = series.first.ended - latest.began;
+            is_useless |= calm < latest.lifetime / 4;
+            if calm < latest.lifetime + RETURN_TIME {
+                next.lifetime = LIFETIME;
+            }
         }
-        self.paced_since = Some(now);
-        Some(interval)
+        if is_useless {
+            return Some(Interval { length: Duration::ZERO, ..next });
+        }
+        self.latest = Some(next);
+        Some(next)
     }
-}
-
-/// The share of an interval that is left at this age.
-pub(super) fn remaining_share(age: Duration) -> f64 {
-    let progress = age.div_duration_f64(PROBE_TIME).min(1.0);
-    1.0 - progress * progress
 }

@@ -19,7 +19,7 @@ use std::sync::{LazyLock, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use congestion::{CongestionControl, Stall};
+use congestion::{CongestionControl, Interval, Stall};
 
 /// A disk *stalls* if it completes no write for this long, plus four times the latency of the log's
 /// previous write. Shorter delays also come from the CPU's scheduler.
@@ -56,9 +56,10 @@ pub(crate) fn wait_for_slot() {
 #[derive(Debug)]
 pub struct DiskPacer {
     epoch: Instant,
-    /// The interval that the latest congestion has set, or 0, and when that was.
+    /// The fields of the latest [`Interval`]. A mix of two misplaces one write at most.
     interval_ns: AtomicU64,
     congested_ns: AtomicU64,
+    lifetime_ns: AtomicU64,
     /// The next free slot, and the next one that a file may take.
     slot_ns: AtomicU64,
     file_slot_ns: AtomicU64,
@@ -83,6 +84,7 @@ impl DiskPacer {
             epoch,
             interval_ns: AtomicU64::new(0),
             congested_ns: AtomicU64::new(0),
+            lifetime_ns: AtomicU64::new(0),
             slot_ns: AtomicU64::new(0),
             file_slot_ns: AtomicU64::new(0),
             hurried_ns: AtomicU64::new(0),
@@ -112,15 +114,17 @@ impl DiskPacer {
 
     /// `None` if writes need not wait.
     fn pace(&self, now: Instant) -> Option<Pace> {
-        let interval = Duration::from_nanos(self.interval_ns.load(Relaxed));
-        if interval.is_zero() {
+        let length = Duration::from_nanos(self.interval_ns.load(Relaxed));
+        if length.is_zero() {
             return None;
         }
-        let share = congestion::remaining_share(now - self.time_at(&self.congested_ns));
+        let began = self.time_at(&self.congested_ns);
+        let lifetime = Duration::from_nanos(self.lifetime_ns.load(Relaxed));
+        let share = Interval { length, began, lifetime }.remaining_share(now);
         if share == 0.0 {
             return None;
         }
-        Some(Pace { slot: interval.mul_f64(share), headroom: HEADROOM.mul_f64(share) })
+        Some(Pace { slot: length.mul_f64(share), headroom: HEADROOM.mul_f64(share) })
     }
 
     /// Takes a slot, from now or from `free_ns`. Returns its start.
@@ -165,10 +169,11 @@ impl DiskPacer {
     #[cold]
     fn report(&self, stall: Stall) {
         let Ok(mut control) = self.control.try_lock() else { return };
-        if let Some(interval) = control.observe(stall) {
-            self.congested_ns.store(self.ns_at(stall.ended), Relaxed);
-            self.interval_ns.store(interval.as_nanos() as u64, Relaxed);
-            tracing::debug!(?interval, "the disk is congested");
+        if let Some(Interval { length, began, lifetime }) = control.observe(stall) {
+            self.congested_ns.store(self.ns_at(began), Relaxed);
+            self.lifetime_ns.store(lifetime.as_nanos() as u64, Relaxed);
+            self.interval_ns.store(length.as_nanos() as u64, Relaxed);
+            tracing::debug!(interval = ?length, ?lifetime, "the disk is congested");
         }
     }
 }

@@ -27,11 +27,25 @@ enum Limit {
         credits: u64,
         refill_us: u64,
     },
+    /// As `Periodic`, but only during the first second.
+    Brief {
+        per_s: u64,
+    },
     /// The disk stalls at the start of each period, whatever is written.
     Noise {
         period_us: u64,
         stall_us: u64,
     },
+}
+
+impl Limit {
+    /// The time for two series of stalls, and the trial between them.
+    fn warmup_us(self) -> u64 {
+        match self {
+            Limit::Periodic { period_us, .. } => 2 * SECOND + 6 * period_us,
+            _ => 2 * SECOND,
+        }
+    }
 }
 
 fn cgroup(per_s: u64) -> Limit {
@@ -77,8 +91,12 @@ impl Device {
     /// Returns when a write that starts now completes.
     fn submit(&mut self, now_us: u64, bytes: u64) -> u64 {
         let mut at_us = now_us.max(self.admitted_us);
-        match self.limit {
-            Limit::None => {}
+        let limit = match self.limit {
+            Limit::Brief { per_s } if now_us < SECOND => cgroup(per_s),
+            limit => limit,
+        };
+        match limit {
+            Limit::None | Limit::Brief { .. } => {}
             Limit::Periodic { per_s, period_us } => {
                 let periods = SECOND / period_us;
                 let next_us = (self.admitted_us + 1).next_multiple_of(period_us);
@@ -156,7 +174,7 @@ fn run(limit: Limit, load: Load) -> Outcome {
     let mut outcome = Outcome::default();
     for now_us in (0..SECONDS * SECOND).step_by(STEP_US as usize) {
         let now = pacer.epoch + Duration::from_micros(now_us);
-        if now_us == 4 * SECOND {
+        if now_us == limit.warmup_us() {
             // The first stalls cannot be avoided.
             outcome.latencies_us.clear();
         }
@@ -232,4 +250,11 @@ fn stalls_with_another_cause_cost_about_a_millisecond() {
             assert!(median_us <= OPERATION_US + 1200, "{limit:?}, {logs} logs: {median_us} µs");
         }
     }
+}
+
+#[test]
+fn a_brief_limit_is_soon_forgotten() {
+    let mut outcome = run(Limit::Brief { per_s: 120 }, CLIENTS);
+    assert!(outcome.has_held_back);
+    assert!(outcome.percentile_us(99) <= 2 * OPERATION_US);
 }
