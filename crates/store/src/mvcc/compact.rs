@@ -63,7 +63,11 @@ impl Store {
             }
             // Later versions of the key wait for their visit. Versions are thus freed in the order
             // in which they were allocated and indexed, which avoids most cache misses.
-            left = left.saturating_sub(1 + self.prune(slot, revision));
+            let removed = self.prune(slot, revision, left);
+            if removed == left {
+                return true;
+            }
+            left -= removed + 1;
             self.collected.next = (revision, sub + 1);
         }
     }
@@ -83,9 +87,9 @@ impl Store {
         self.check_invariants();
     }
 
-    /// Removes a key's garbage up to the revision `through` from the active layer, and returns the
-    /// number of versions removed. Frees `slot` if none remains.
-    pub(super) fn prune(&mut self, slot: SlotId, through: Revision) -> usize {
+    /// Removes at most `versions_max` of a key's garbage versions up to the revision `through` from the
+    /// active layer, and returns their number. Frees `slot` if none remains.
+    pub(super) fn prune(&mut self, slot: SlotId, through: Revision, versions_max: usize) -> usize {
         let upto = self.collected.upto;
         let mut removed = 0;
         loop {
@@ -106,7 +110,7 @@ impl Store {
             };
             // No read can reach the key's version in the lower layers any longer.
             self.active.set_hidden_garbage(slot);
-            if is_needed {
+            if is_needed || removed == versions_max {
                 return removed;
             }
             self.active.pop_oldest(slot);

@@ -121,7 +121,7 @@ impl Store {
                 let outcome = self.active.push(version.id(), entry.key(), found, version, lower);
                 found = Ok(outcome.slot);
             }
-            self.prune(found.expect("a part has a version"), self.collected());
+            self.prune(found.expect("a part has a version"), self.collected(), usize::MAX);
         }
         self.check_invariants();
     }
