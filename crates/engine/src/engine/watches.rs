@@ -146,6 +146,7 @@ impl Watches {
         if self.hub.has_streams_to_suspend() {
             self.suspend(core, reads, fx);
         }
+        self.hub.wake_waiting(&mut fx.wake);
         core.want_turn_if(self.hub.is_out_of_budget());
     }
 

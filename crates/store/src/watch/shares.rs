@@ -10,11 +10,13 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use super::response::ResponseMemory;
 use super::round_robin::{ClientId, RoundRobin};
 use crate::pool::{Account, Budget, Pool};
-use crate::types::KeyRange;
+use crate::types::{CoreId, KeyRange};
 
 /// A client may always use `1 / SMALL_PARTS` of the memory (16 KiB by default), so small events
 /// never wait for other clients.
@@ -54,7 +56,8 @@ pub struct WatchBudgets {
     /// Only counts, because the spare memory varies.
     borrowed_bytes: Budget,
     watchers: Budget,
-    cores: usize,
+    /// For each core, whether one of its clients waits for other clients to release memory.
+    is_waiting: Arc<[AtomicBool]>,
 }
 
 impl WatchBudgets {
@@ -65,7 +68,7 @@ impl WatchBudgets {
             unread_bytes: Budget::new(responses_bytes_max, cores),
             borrowed_bytes: Budget::new(0, cores),
             watchers: Budget::new(watchers_max, cores),
-            cores,
+            is_waiting: (0..cores).map(|_| AtomicBool::new(false)).collect(),
         }
     }
 }
@@ -148,22 +151,31 @@ pub(super) struct Shares {
     /// What the member can lend.
     pub spare_bytes: usize,
     watchers: Pool,
-    cores: usize,
+    core: CoreId,
+    /// See [`WatchBudgets::is_waiting`].
+    is_waiting: Arc<[AtomicBool]>,
+    /// Since the last call of [`Shares::wake_waiting`].
+    pub has_released: bool,
     clients: BTreeMap<u64, Rc<ClientAccount>>,
     waiting: RoundRobin,
 }
 
 impl Shares {
-    pub(super) fn new(budgets: &WatchBudgets) -> Shares {
+    pub(super) fn new(core: CoreId, budgets: &WatchBudgets) -> Shares {
         Shares {
             memory: budgets.memory.clone(),
             unread_bytes: Pool::new(&budgets.unread_bytes),
             borrowed_bytes: Pool::new(&budgets.borrowed_bytes),
             watchers: Pool::new(&budgets.watchers),
-            cores: budgets.cores,
+            core,
+            is_waiting: Arc::clone(&budgets.is_waiting),
             spare_bytes: usize::MAX,
             ..Shares::default()
         }
+    }
+
+    fn cores(&self) -> usize {
+        self.is_waiting.len()
     }
 
     #[cfg(test)]
@@ -228,7 +240,7 @@ impl Shares {
         let budget_bytes = self.unread_bytes.size();
         let bytes = assembled_bytes + read_bytes;
         // The shares do not count assemblies, of which each core can have one.
-        let is_small = assembled_bytes <= budget_bytes / self.cores;
+        let is_small = assembled_bytes <= budget_bytes / self.cores();
         if bytes == 0 || (is_small && self.has_room(account, bytes)) {
             return Funding::Share;
         }
@@ -276,16 +288,42 @@ impl Shares {
     /// have room for them, or have disconnected. Each core may have an equal part of the free
     /// memory in flight, and at least one read. `reads` are in flight, each counted as `more` bytes.
     pub(super) fn next(&mut self, more: usize, reads: usize) -> Option<u64> {
-        if reads > 0 && self.used() + (reads + 1) * more * self.cores > self.unread_bytes.size() {
+        if reads > 0 && self.used() + (reads + 1) * more * self.cores() > self.unread_bytes.size() {
             return None;
         }
         // The queue is moved out so that the predicate can borrow `self`.
         let mut waiting = std::mem::take(&mut self.waiting);
         let next = waiting.next(|client| match self.clients.get(&client) {
-            Some(account) => self.may_read(account, more),
+            Some(account) => self.admit_or_wait(account, more),
             None => true,
         });
         self.waiting = waiting;
         next
+    }
+
+    /// Like [`Shares::may_read`], but if the client may not, the next release wakes this core.
+    fn admit_or_wait(&self, account: &ClientAccount, more: usize) -> bool {
+        if self.may_read(account, more) {
+            return true;
+        }
+        // Such a client wakes its core by reading. If it never does, it must not cost any turns.
+        if account.charged_bytes() + account.borrowed_bytes() > 0 {
+            return false;
+        }
+        // A hub that shares nothing has only one flag.
+        self.is_waiting[usize::from(self.core.0) % self.cores()].store(true, SeqCst);
+        // Another core may have released memory before it could see the flag.
+        self.may_read(account, more)
+    }
+
+    pub(super) fn wake_waiting(&mut self, wake: &mut Vec<CoreId>) {
+        if !std::mem::take(&mut self.has_released) {
+            return;
+        }
+        for (core, is_waiting) in (0..).map(CoreId).zip(&*self.is_waiting) {
+            if core != self.core && is_waiting.load(SeqCst) && is_waiting.swap(false, SeqCst) {
+                wake.push(core);
+            }
+        }
     }
 }

@@ -183,8 +183,8 @@ pub struct Effects {
     /// Messages to other members, by Raft ID. They may be lost, but requests and responses must not
     /// be duplicated.
     pub peers: Vec<(u64, PeerMessage)>,
-    /// Cores to wake, because the watermark has reached the position that they wait for, or because
-    /// the role must change.
+    /// Cores to wake, because the watermark has reached the position that they wait for, because
+    /// their watchers may now have memory, or because the role must change.
     pub wake: Vec<CoreId>,
     pub replies: Vec<(RequestId, Result<Reply, Error>)>,
     /// Infrequent effects. The drive loop must carry them out in order, after `replies` and before

@@ -232,12 +232,17 @@ impl Hub {
         )
     }
 
-    /// One of several hubs. A watcher that waits for memory on another core continues at a later
-    /// call of [`Hub::advance`].
+    /// One of several hubs; see also [`Hub::wake_waiting`].
     pub fn sharing(core: CoreId, config: HubConfig, budgets: &WatchBudgets) -> Hub {
         let memory = budgets.memory.clone();
-        let shares = Shares::new(budgets);
+        let shares = Shares::new(core, budgets);
         Hub { core, config, memory, shares, ..Hub::default() }
+    }
+
+    /// Call at the end of a turn. If this core's clients have released memory, adds the other cores
+    /// whose watchers wait for it.
+    pub fn wake_waiting(&mut self, wake: &mut Vec<CoreId>) {
+        self.shares.wake_waiting(wake);
     }
 
     /// Sets the leader and the term for response headers.
@@ -342,6 +347,7 @@ impl Hub {
         debug_assert!(was_scheduled, "an open stream has no time for progress notifications");
         // The stream's unread bytes no longer count toward its client's share.
         stream.received(stream.waiting_bytes);
+        self.shares.has_released = true;
         for &index in stream.watchers.values() {
             stream.account.remove_watcher(&self.watchers.get(index).range);
         }
@@ -515,6 +521,7 @@ impl Hub {
     ) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.received(bytes);
+        self.shares.has_released = true;
         if stream.waiting_bytes <= self.config.waiting_bytes_max / 2 {
             let mut stalled = Vec::from_iter(std::mem::take(&mut stream.stalled));
             // The stream may stall again before each of these watchers has had a history read, so
