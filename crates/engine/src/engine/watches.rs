@@ -140,6 +140,7 @@ impl Watches {
         self.hub.set_leader(core.order.leader().id().unwrap_or(0), core.term());
         let now = hub_now(core, core.turn_watermark());
         let mut actions = Vec::new();
+        self.hub.set_spare_memory_bytes(core.order.usage().memory.spare_bytes());
         self.hub.check_denied(&core.control.auth, &mut actions);
         self.hub.advance(now, &mut actions);
         self.run_actions(core, reads, actions, fx);

@@ -31,6 +31,10 @@ pub(super) struct RoundRobin {
 }
 
 impl RoundRobin {
+    pub(super) fn is_empty(&self) -> bool {
+        self.owners.is_empty()
+    }
+
     pub(super) fn push(&mut self, id: ClientId, watcher: u64) {
         let ClientId { owner, client } = id;
         let watchers = self.watchers.entry(id).or_default();

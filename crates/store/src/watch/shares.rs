@@ -266,6 +266,10 @@ impl Shares {
         self.memory.used().saturating_sub(self.borrowed_bytes.held()).min(self.unread_bytes.held())
     }
 
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// Queues a watcher until its client has room.
     pub(super) fn wait(&mut self, account: &ClientAccount, watcher: u64) {
         self.waiting.push(account.id(), watcher);

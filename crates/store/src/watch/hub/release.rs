@@ -123,8 +123,12 @@ impl Hub {
         }
     }
 
-    /// When [`Hub::advance`] must next be called for progress notifications and requests.
+    /// When [`Hub::advance`] must next be called: for progress notifications and requests, or for
+    /// watchers that wait, because the spare memory changes without notice.
     pub fn next_due_ms(&self) -> u64 {
+        if self.shares.has_waiting() {
+            return 0;
+        }
         if !self.progress_requests.is_empty() {
             return self.progress_check_due_ms;
         }
