@@ -113,7 +113,7 @@ pub struct World {
     /// The open watch streams.
     streams: BTreeMap<u64, watches::Stream>,
     /// Watch response bytes that slow clients have not yet received.
-    unreceived: Vec<(CoreIndex, StreamId, usize)>,
+    unreceived: Vec<(CoreIndex, StreamId, bytes::Bytes)>,
     /// Whether a checkpoint is corrupt, which permits `Corrupt` errors.
     is_corrupt: bool,
     /// Whether a read of values has failed, which permits them too.
@@ -430,7 +430,8 @@ impl World {
             watch.into_iter().flat_map(|(id, run)| run.into_messages().map(move |it| (id, it)));
         for (stream, bytes) in watch {
             let bytes_sent = bytes.len();
-            let response = pb::WatchResponse::decode(bytes).expect("well encoded");
+            // The checker keeps the events, so they must not refer to the member's memory.
+            let response = pb::WatchResponse::decode(&bytes[..]).expect("well encoded");
             self.note(response.header.as_ref().map_or(0, |header| header.revision) as u64);
             trace.line(Actor::Watch(stream.0), format_args!("gets {}", Brief(&response)));
             let shown = response.header.as_ref().map_or(0, |header| header.revision);
@@ -440,7 +441,7 @@ impl World {
                 self.checker.watched(stream.0, response)?;
             }
             if stream.0 % 3 == 0 {
-                self.unreceived.push((place, stream, bytes_sent));
+                self.unreceived.push((place, stream, bytes));
             } else {
                 self.input(place, Input::Watch(stream, WatchInput::Sent { bytes: bytes_sent }));
             }

@@ -155,7 +155,7 @@ impl World {
 
     fn receive_watch_response(&mut self, at: usize) {
         let (place, stream, bytes) = self.unreceived.remove(at);
-        self.input(place, Input::Watch(stream, WatchInput::Sent { bytes }));
+        self.input(place, Input::Watch(stream, WatchInput::Sent { bytes: bytes.len() }));
     }
 
     /// Continues a stream on any core of its member, after the last responses from its old core.
@@ -173,7 +173,7 @@ impl World {
         let mut unread_bytes = 0;
         for (at, _, bytes) in self.unreceived.iter_mut().filter(|(_, of, _)| *of == id) {
             *at = place;
-            unread_bytes += *bytes;
+            unread_bytes += bytes.len();
         }
         self.send_on_stream(id.0, open(id.0));
         self.send_on_stream(id.0, WatchInput::Resume { state, unread_bytes });
