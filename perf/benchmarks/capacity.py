@@ -4,16 +4,20 @@ The capacity is the largest number of nodes for which `cored-loadgen k8s-cluster
 below 100 ms, and a p99 of pages below 1 s. A run lasts several compaction intervals, of which all but the first have a
 compaction. The search doubles or halves the nodes, and then bisects. cored finally runs at 80 % of its capacity.
 
+A run stops early once so many writes were slow that it cannot meet its p99.
+
 Each member has a volume of its own, which is limited once the objects have been written. Needs root. The report is
 rewritten after each run. With Kubernetes' interval, a search takes about two hours, and there are eight.
 """
 
+import collections
 import contextlib
 import dataclasses
 import itertools
 import json
 import math
 import os
+import pathlib
 import subprocess
 import time
 
@@ -21,7 +25,7 @@ from common.chart import log_chart
 from common.flags import integers
 from common.report import goal, number, ratio, table
 from common.servers import Servers
-from common.stalls import probe_disk, quantile
+from common.stalls import parse_hlog, probe_disk, quantile
 from common.system import CPUS
 from common.volumes import LIMITS, create_volume
 
@@ -34,6 +38,8 @@ WRITE_P99_MS = 100
 PAGE_P99_MS = 1000
 INTERVALS = 3
 OBJECTS_PER_NODE = 10
+RENEWAL_INTERVAL_S = 10
+CHECK_INTERVAL_S = 30
 # cored should carry this many times as many nodes as etcd, so etcd starts with that many times fewer.
 GOAL_FACTOR = 10
 # The load generator needs a hundred objects.
@@ -57,19 +63,19 @@ class Run:
     nodes: int
     write_p50_ms: float
     write_p99_ms: float
-    page_p99_ms: float
-    updates: int
-    compactions: int
-    failures: int
     # Of the busiest volume, during the warm-up and the window.
     writes_per_s: float
     bytes_per_s: float
+    # The rest is missing from a run that was stopped early.
+    page_p99_ms: float = None
+    compactions: int = None
+    failures: int = None
     # In CPUs.
-    server_cpu: float
-    loadgen_cpu: float
+    server_cpu: float = None
+    loadgen_cpu: float = None
 
     def is_carried(self):
-        return not self.failures and self.write_p99_ms < WRITE_P99_MS and self.page_p99_ms < PAGE_P99_MS
+        return self.failures == 0 and self.write_p99_ms < WRITE_P99_MS and self.page_p99_ms < PAGE_P99_MS
 
 
 def has_watchers(servers):
@@ -77,17 +83,34 @@ def has_watchers(servers):
     return servers.metrics(0)["etcd_debugging_mvcc_watcher_total"] > 0
 
 
+def wait_or_give_up(loadgen, renewals):
+    """Waits for the load generator. Instead, returns the latencies so far once 1 % of all its `renewals` were slow."""
+    latencies = collections.Counter()
+    unfinished = ""
+    with open("latencies") as log:
+        while True:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                loadgen.wait(timeout=CHECK_INTERVAL_S)
+                return None
+            *lines, unfinished = (unfinished + log.read()).split("\n")
+            for *_, found in parse_hlog(line for line in lines if line.startswith("Tag=lease,")):
+                latencies.update(found)
+            if sum(count for ms, count in latencies.items() if ms >= WRITE_P99_MS) > renewals / 100:
+                return latencies
+
+
 def measure(server, binary, setup, nodes, options, intervals=INTERVALS):
     interval_s = options.interval
     # The warm-up shifts the window, so that it includes the work of the last compaction.
     warmup_s = max(interval_s / 3, 1)
     flags = (f"k8s-cluster --keys {nodes * OBJECTS_PER_NODE} --compact-interval {interval_s}s --warmup {warmup_s}s "
-             f"--duration {intervals * interval_s}s")  # fmt: skip
+             f"--duration {intervals * interval_s}s --hlog latencies")  # fmt: skip
     with contextlib.ExitStack() as stack:
         volumes = [stack.enter_context(create_volume(setup.limit, f"{server}-{member}.data")) for member in range(setup.members)]
         wrappers = [volume.wrapper for volume in volumes]
         servers = stack.enter_context(Servers(server, binary, setup.members, options.loadgen, wrappers, quota_backend_bytes=64 << 30))
-        loadgen = subprocess.Popen(servers.load_command(None, flags) + ["--patience=10s"], stdout=subprocess.PIPE)
+        output = stack.enter_context(open("result", "w"))
+        loadgen = subprocess.Popen(servers.load_command(None, flags) + ["--patience=10s"], stdout=output)
         stack.callback(loadgen.wait)
         stack.callback(loadgen.kill)
         while loadgen.poll() is None and not has_watchers(servers):
@@ -96,19 +119,21 @@ def measure(server, binary, setup, nodes, options, intervals=INTERVALS):
             volume.limit(setup.iops, BYTES_PER_S)
         began = time.monotonic()
         before = [volume.written() for volume in volumes]
-        output, _ = loadgen.communicate()
+        so_far = wait_or_give_up(loadgen, nodes * intervals * interval_s / RENEWAL_INTERVAL_S)
         seconds = time.monotonic() - began
         written = [[new - old for new, old in zip(volume.written(), first)] for volume, first in zip(volumes, before)]
-    assert loadgen.returncode in (0, 3, 4), f"cored-loadgen exited with code {loadgen.returncode}"
-    result = json.loads(output)
-    kinds = result["kinds"]
     writes, written_bytes = max(written)
+    if so_far:
+        print(f"{server}, {setup}: {nodes:,} nodes are too many, after {seconds:.0f} s", flush=True)
+        return Run(nodes, quantile(so_far, 0.5), quantile(so_far, 0.99), writes / seconds, written_bytes / seconds)
+    assert loadgen.returncode in (0, 3, 4), f"cored-loadgen exited with code {loadgen.returncode}"
+    result = json.loads(pathlib.Path("result").read_text())
+    kinds = result["kinds"]
     run = Run(
         nodes=nodes,
         write_p50_ms=kinds["lease"]["response_ms"]["p50"],
         write_p99_ms=max(kinds[kind]["response_ms"]["p99"] for kind in ("lease", "pod")),
         page_p99_ms=kinds["page"]["response_ms"]["p99"],
-        updates=kinds["lease"]["ok"] + kinds["pod"]["ok"],
         compactions=kinds["compact"]["ok"],
         failures=sum(result["errors"].values()) + result["unanswered"] + result["watch"]["missed"] + result["watch"]["out_of_order"],
         writes_per_s=writes / seconds,
@@ -158,9 +183,10 @@ def text(results, margins, options, report):
             failed = min((run for run in runs if not run.is_carried()), key=lambda run: run.nodes, default=None)
             body += f"- {server} carries " + (f"{found[server]:,} nodes" if found[server] else "none of these sizes")
             if failed:
-                cpus = failed.server_cpu + failed.loadgen_cpu
                 body += f", {'but not' if found[server] else 'not even'} {failed.nodes:,}"
-                if cpus >= CPU_BOUND_SHARE * CPUS:
+                if failed.failures is None:
+                    body += ". That run was stopped once it could no longer meet the p99"
+                elif (cpus := failed.server_cpu + failed.loadgen_cpu) >= CPU_BOUND_SHARE * CPUS:
                     body += f", which keep {cpus:.2f} of the {CPUS} CPUs busy"
             body += ".\n"
         # etcd's capacity is anywhere below its first failure, so this does not overstate the ratio.
@@ -178,7 +204,8 @@ def text(results, margins, options, report):
             body += f"\n{chart}\n"
         body += "\n" + table(
             ["server", "nodes", "p50 of writes (ms)", "p99", "p99 of pages", "failures", "disk writes/s", "MB/s", "servers' CPUs", "load generator's"],
-            [[server, f"{run.nodes:,}", *map(number, [run.write_p50_ms, run.write_p99_ms, run.page_p99_ms]), f"{run.failures:,}",
+            [[server, f"{run.nodes:,}", *map(number, [run.write_p50_ms, run.write_p99_ms, run.page_p99_ms]),
+              "–" if run.failures is None else f"{run.failures:,}",
               *map(number, [run.writes_per_s, run.bytes_per_s / 1e6, run.server_cpu, run.loadgen_cpu])]
              for server, runs in servers.items() for run in sorted(runs, key=lambda run: run.nodes)],
         )  # fmt: skip

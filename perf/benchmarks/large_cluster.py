@@ -17,7 +17,7 @@ import time
 
 from common.report import goal, number, ratio, table
 from common.servers import Servers
-from common.stalls import Threads, probe_disk, quantile, read_hlog
+from common.stalls import Threads, parse_hlog, probe_disk, quantile
 from common.system import disk_mib, memory_mib
 
 TITLE = "A large Kubernetes cluster"
@@ -146,7 +146,7 @@ def split_latencies(samples, begun_s):
     ]  # fmt: skip
     lengths_s = collections.defaultdict(dict)
     latencies = collections.defaultdict(collections.Counter)
-    for kind, start_s, length_s, found in read_hlog("latencies"):
+    for kind, start_s, length_s, found in parse_hlog(pathlib.Path("latencies").read_text().splitlines()):
         if kind != "event":
             phase = "background" if any(begin < start_s + length_s and start_s < end for begin, end in busy) else "quiet"
             lengths_s[phase][start_s] = length_s

@@ -55,12 +55,12 @@ class Threads:
         }
 
 
-def read_hlog(path):
+def parse_hlog(lines):
     """Yields (kind, start in seconds, length in seconds, latencies) for each interval of `cored-loadgen --hlog`.
 
     The encoding is HdrHistogram's compressed V2: a count per bucket, with a run of empty buckets as a negative number.
     """
-    for line in pathlib.Path(path).read_text().splitlines():
+    for line in lines:
         if not line.startswith("Tag="):
             continue
         kind, start_s, length_s, _, encoded = line.removeprefix("Tag=").split(",")
