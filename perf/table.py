@@ -72,6 +72,8 @@ def table():
         line("Puts/s, 1,000 clients", one("put, 1,000 clients: per second"), best=max),
         line("CPU per put, same load", one("put, 1,000 clients: CPU"), "µs"),
         line("Puts/s, 1,000 clients, with etcd's `benchmark` tool (one run)", one("etcd's benchmark"), best=max),
+        line("CPU per put, 2,000 puts/s", one("2,000 per second: CPU"), "µs"),
+        line("Put latency, 2,000 puts/s, median", one("2,000 per second: p50"), "ms"),
         line("Put latency, one client, p99", one("one client: p99", 0.001), "ms"),
         line(f"Memory (RSS) after {puts} puts, no compaction", one("RSS .* puts"), "MiB"),
         line(f"Memory (RSS), idle, {keys} keys", one("RSS .* keys"), "MiB"),
@@ -79,6 +81,8 @@ def table():
         "| **Three members** (the same run) | | |",
         line("Puts/s, 1,000 clients", three("put, 1,000 clients: per second"), best=max),
         line("CPU per put, same load, all members", three("put, 1,000 clients: CPU"), "µs"),
+        line("CPU per put, 2,000 puts/s, all members", three("2,000 per second: CPU"), "µs"),
+        line("Put latency, 2,000 puts/s, median", three("2,000 per second: p50"), "ms"),
         line("Linearizable reads/s, 1,000 clients", three("range, 1,000 clients: per second"), best=max),
         line("Put latency, one client, median", three("one client: p50", 0.001), "ms"),
         line(f"Memory (RSS) after {puts} puts, largest member", three("RSS .* puts"), "MiB"),
@@ -87,8 +91,9 @@ def table():
         line("Write outage, leader shut down gracefully", three("leader shut down"), "ms"),
     ]
     conditions = (
-        f"All members and the load generator share {report.machine()} and one disk. Keys are 8 bytes and values 256 bytes. "
-        f"Both servers compact every {report.find(r'compact every ([0-9]+) s')} s. The load generator is cored's own unless noted, and "
+        f"All members and the load generator share {report.machine()} and one disk, and cored uses "
+        f"{report.find(r'with (.*) for sockets')}. Keys are 8 bytes, values are 256 bytes, and "
+        f"both servers compact every {report.find(r'compact every ([0-9]+) s')} s. The load generator is cored's own unless noted, and "
         "sends deadlines as Go's client does. Figures are medians, except for memory; bold marks the clearly better one."
     )
     return "\n".join(lines) + f"\n\n{conditions}\n"
