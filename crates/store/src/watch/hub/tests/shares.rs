@@ -258,3 +258,36 @@ fn a_request_that_cannot_be_deferred_fails_its_stream() {
     }
     assert_eq!(input(request()), [Action::Failed { stream, error: StreamError::TooManyRequests }]);
 }
+
+#[test]
+fn a_client_that_reads_wakes_the_core_whose_watcher_waits_for_its_memory() {
+    let config =
+        || HubConfig { responses_bytes_max: 1000, history_bytes: 900, ..HubConfig::default() };
+    let budgets = WatchBudgets::new(1000, 100, 2);
+    let [mut holder, mut waiter] = [0, 1].map(|core| {
+        let hub = Hub::sharing(CoreId(core), config(), &budgets);
+        let mut harness = Harness { hub, ..Harness::at(5) };
+        harness.input(WatchInput::Open { client: core.into(), owner: core.into() });
+        harness.advance(5);
+        harness
+    });
+    let read_all = |harness: &mut Harness| {
+        harness.actions.clear();
+        harness.input(WatchInput::Sent { bytes: harness.hub.streams[&S].waiting_bytes });
+        let mut woken = Vec::new();
+        harness.hub.wake_waiting(&mut woken);
+        woken
+    };
+    let request = pb::WatchCreateRequest { key: "a".into(), ..<_>::default() };
+    let watcher = holder.live(request.clone());
+    holder.matched(&put("a", 6, &"v".repeat(100)), &[watcher]);
+    holder.advance(6);
+
+    waiter.create(pb::WatchCreateRequest { start_revision: 2, ..request });
+    assert_eq!(read_all(&mut waiter), []);
+    waiter.assert_idle();
+    assert_eq!(read_all(&mut holder), [CoreId(1)]);
+    waiter.advance(6);
+    waiter.expect_history();
+    assert_eq!(read_all(&mut holder), []);
+}
