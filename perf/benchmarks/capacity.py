@@ -36,7 +36,6 @@ NEEDS = "root, and optionally etcd"
 BYTES_PER_S = 125_000_000
 WRITE_P99_MS = 100
 PAGE_P99_MS = 1000
-INTERVALS = 3
 OBJECTS_PER_NODE = 10
 RENEWAL_INTERVAL_S = 10
 CHECK_INTERVAL_S = 30
@@ -99,12 +98,12 @@ def wait_or_give_up(loadgen, renewals):
                 return latencies
 
 
-def measure(server, binary, setup, nodes, options, intervals=INTERVALS):
+def measure(server, binary, setup, nodes, options):
     interval_s = options.interval
     # The warm-up shifts the window, so that it includes the work of the last compaction.
     warmup_s = max(interval_s / 3, 1)
     flags = (f"k8s-cluster --keys {nodes * OBJECTS_PER_NODE} --compact-interval {interval_s}s --warmup {warmup_s}s "
-             f"--duration {intervals * interval_s}s --hlog latencies")  # fmt: skip
+             f"--duration {options.intervals * interval_s}s --hlog latencies")  # fmt: skip
     with contextlib.ExitStack() as stack:
         volumes = [stack.enter_context(create_volume(setup.limit, f"{server}-{member}.data")) for member in range(setup.members)]
         wrappers = [volume.wrapper for volume in volumes]
@@ -119,7 +118,7 @@ def measure(server, binary, setup, nodes, options, intervals=INTERVALS):
             volume.limit(setup.iops, BYTES_PER_S)
         began = time.monotonic()
         before = [volume.written() for volume in volumes]
-        so_far = wait_or_give_up(loadgen, nodes * intervals * interval_s / RENEWAL_INTERVAL_S)
+        so_far = wait_or_give_up(loadgen, nodes * options.intervals * interval_s / RENEWAL_INTERVAL_S)
         seconds = time.monotonic() - began
         written = [[new - old for new, old in zip(volume.written(), first)] for volume, first in zip(volumes, before)]
     writes, written_bytes = max(written)
@@ -214,7 +213,7 @@ def text(results, margins, options, report):
 
 def at_margin(setup, runs, options):
     """Runs cored at 80 % of its capacity. Returns that run, and the p99 of the same writes on the idle, unlimited disk."""
-    run = measure("cored", options.cored, setup, round(0.8 * capacity(runs)), options, options.intervals)
+    run = measure("cored", options.cored, setup, round(0.8 * capacity(runs)), options)
     os.sync()
     latencies = probe_disk("probe", run.bytes_per_s / run.writes_per_s, run.writes_per_s, options.interval / 3)
     return run, quantile(latencies, 0.99)
@@ -230,7 +229,7 @@ def search(setup, binaries, runs, options):
         server = searching.pop(0)
         nodes = next_nodes(server, runs[server], options)
         if nodes:
-            runs[server].append(measure(server, binaries[server], setup, nodes, options, options.intervals))
+            runs[server].append(measure(server, binaries[server], setup, nodes, options))
             searching.append(server)
             yield
 
@@ -242,7 +241,7 @@ def add_flags(parser):
     parser.add_argument("--members", type=integers, default=[1, 3], help="default: 1,3")
     parser.add_argument("--iops", type=integers, default=[3000, 500], help="default: 3000,500")
     parser.add_size("--interval", float, default=300, quick=1, help="seconds between compactions")
-    parser.add_argument("--intervals", type=int, default=INTERVALS, help=f"the length of a run; default: {INTERVALS}")
+    parser.add_argument("--intervals", type=int, default=3, help="the length of a run; default: 3")
     parser.add_argument("--start", type=int, default=100_000, help="the nodes of a search's first run, for etcd a tenth; default: 100,000")
     parser.add_argument("--precision", type=float, default=1.2, help="a search ends when its bounds differ by this factor")
     parser.add_size("--nodes", integers, default=None, quick="1000", help="instead of a search, run these (etcd: a tenth) until one is too many")
