@@ -126,8 +126,9 @@ class Guest:
         console = self.directory / "console.log"
         console.write_bytes(b"")
         ours, theirs = socket.socketpair()
+        # All CPUs share one thread. Otherwise one can run an outdated translation of code that another has just patched, and Linux panics.
         # The kernel kills QEMU if the test is killed.
-        command = f"""setpriv --pdeathsig KILL qemu-system-x86_64 -accel tcg -cpu Westmere,+rdrand -smp {self.machine.cpus} -m 1024
+        command = f"""setpriv --pdeathsig KILL qemu-system-x86_64 -accel tcg,thread=single -cpu Westmere,+rdrand -smp {self.machine.cpus} -m 1024
             -nodefaults -display none -no-reboot -serial file:{console} -monitor stdio -initrd {self.initrd}
             -netdev user,id=net,ipv6=off,{",".join(forwards)} -device virtio-net-pci,netdev=net,romfile=
             -blockdev driver=nbd,node-name=disk,server.type=fd,server.str={theirs.fileno()}
