@@ -2,18 +2,19 @@
 //!
 //! ```text
 //! event                                  the interval becomes
-//! the disk stalls again and again        half as long again as it has just needed for each write
+//! the disk stalls again and again        twice what it has just needed for each write
 //! time passes                            shorter: slowly at first, and zero after a minute
 //! the stalls continue all the same       zero, because they have another cause
 //! ```
 //!
-//! An interval of more than a millisecond first gets a *trial* of one second. It has helped if the
-//! stalls end, and then return.
+//! An interval first gets a *trial* of one second. It has helped if the stalls end, and then return.
 //!
 //! A disk that is only slow, or whose limit is smooth, does not stall: records then form larger groups
 //! behind the write in flight anyway.
 
 use std::time::{Duration, Instant};
+
+use super::STALL_MIN;
 
 /// A stall continues a *series* if it has taken this fraction (1/n) of the time since the one before.
 /// That holds for limiters with any period, once they are exceeded by as much.
@@ -22,12 +23,6 @@ const STALLED_DIVISOR: u32 = 20;
 /// The disk is congested once a series has this many stalls, and has lasted this long.
 const SERIES_STALLS: u32 = 3;
 const SERIES_TIME: Duration = Duration::from_millis(300);
-
-/// A wrong guess may cost this much without a trial.
-const CHEAP: Duration = Duration::from_millis(1);
-
-/// A longer wait would be as bad as the stalls.
-const INTERVAL_MAX: Duration = Duration::from_millis(16);
 
 /// The time in which an interval shrinks to zero.
 const TRIAL_LIFETIME: Duration = Duration::from_secs(1);
@@ -91,14 +86,14 @@ impl CongestionControl {
             return None;
         }
         let writes = stall.writes.saturating_sub(series.first.writes).max(1);
-        let length = lasted.mul_f64(1.5 / writes as f64);
-        let lifetime = if length <= CHEAP { LIFETIME } else { TRIAL_LIFETIME };
-        let mut next = Interval { length, began: now, lifetime };
-        let mut is_useless = length > INTERVAL_MAX;
+        let length = lasted.mul_f64(2.0 / writes as f64);
+        let mut next = Interval { length, began: now, lifetime: TRIAL_LIFETIME };
+        // A longer wait would be as bad as the stalls.
+        let mut is_useless = length > STALL_MIN;
         if let Some(latest) = self.latest.take() {
-            let calm = series.first.ended - latest.began;
-            is_useless |= calm < latest.lifetime / 4;
-            if calm < latest.lifetime + RETURN_TIME {
+            let without_stalls = series.first.ended - latest.began;
+            is_useless |= without_stalls < latest.lifetime / 4;
+            if without_stalls < latest.lifetime + RETURN_TIME {
                 next.lifetime = LIFETIME;
             }
         }

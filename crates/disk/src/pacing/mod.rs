@@ -22,15 +22,15 @@ use std::time::{Duration, Instant};
 use congestion::{CongestionControl, Interval, Stall};
 
 /// A disk *stalls* if it completes no write for this long, plus four times the latency of the log's
-/// previous write. Shorter delays also come from the CPU's scheduler.
-const STALL_MIN: Duration = Duration::from_millis(8);
+/// previous write. Shorter delays also come from a busy CPU.
+const STALL_MIN: Duration = Duration::from_millis(20);
 
-/// Each writer also waits this long after its slot, which is about the cost of a wrong guess. It leaves
-/// a disk with many operations per second the bandwidth for larger writes than those that were measured.
-const HEADROOM: Duration = Duration::from_millis(1);
+/// A file also waits this long after its slots, because its writes are large, and a volume limits
+/// its bandwidth too.
+const FILE_PAUSE: Duration = Duration::from_micros(1500);
 
 /// For this long, a log's write makes files wait, and a client that waits for them makes them hurry.
-const RECENT: Duration = Duration::from_millis(200);
+const ACTIVITY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A log has a single client if no record has queued behind any of this many writes.
 const LONE_WRITES: u32 = 16;
@@ -75,7 +75,7 @@ pub struct DiskPacer {
 /// What a write costs on a congested disk.
 struct Pace {
     slot: Duration,
-    headroom: Duration,
+    file_pause: Duration,
 }
 
 impl DiskPacer {
@@ -109,7 +109,7 @@ impl DiskPacer {
     }
 
     fn hurry(&self, now: Instant) {
-        self.hurried_ns.store(self.ns_at(now + RECENT), Relaxed);
+        self.hurried_ns.store(self.ns_at(now + ACTIVITY_TIMEOUT), Relaxed);
     }
 
     /// `None` if writes need not wait.
@@ -124,7 +124,7 @@ impl DiskPacer {
         if share == 0.0 {
             return None;
         }
-        Some(Pace { slot: length.mul_f64(share), headroom: HEADROOM.mul_f64(share) })
+        Some(Pace { slot: length.mul_f64(share), file_pause: FILE_PAUSE.mul_f64(share) })
     }
 
     /// Takes a slot, from now or from `free_ns`. Returns its start.
@@ -139,19 +139,19 @@ impl DiskPacer {
     fn reserve_file(&self, now: Instant) -> Option<Instant> {
         self.writes.fetch_add(1, Relaxed);
         let pace = self.pace(now)?;
-        let has_active_log = now < self.time_at(&self.completed_ns) + RECENT;
+        let has_active_log = now < self.time_at(&self.completed_ns) + ACTIVITY_TIMEOUT;
         if !has_active_log || now < self.time_at(&self.hurried_ns) {
             return None;
         }
         self.take(&self.slot_ns, pace.slot, now);
-        Some(self.take(&self.file_slot_ns, 2 * (pace.slot + pace.headroom), now))
+        Some(self.take(&self.file_slot_ns, 2 * pace.slot + pace.file_pause, now))
     }
 
     /// Accounts for a log's write that has just started. Returns when its next one may, or `None`
     /// if that need not wait.
     fn reserve_log(&self, now: Instant) -> Option<Instant> {
         let pace = self.pace(now)?;
-        Some(self.take(&self.slot_ns, pace.slot, now) + pace.slot + pace.headroom)
+        Some(self.take(&self.slot_ns, pace.slot, now) + pace.slot)
     }
 
     /// Records a log's write that has just completed. `previous` is the latency of the one before.

@@ -235,14 +235,16 @@ fn one_client_is_never_held_back() {
 #[test]
 fn a_disk_that_is_fast_or_slow_or_stalls_now_and_then_holds_nothing_back() {
     let slow = Limit::Bucket { per_s: 80, credits: 1, refill_us: STEP_US };
-    for limit in [Limit::None, slow, Limit::Noise { period_us: SECOND, stall_us: 40_000 }] {
+    let busy_cpu = Limit::Noise { period_us: 50_000, stall_us: 15_000 };
+    for limit in [Limit::None, slow, busy_cpu, Limit::Noise { period_us: SECOND, stall_us: 40_000 }]
+    {
         assert!(!run(limit, CLIENTS).has_held_back, "{limit:?}");
     }
 }
 
 #[test]
 fn stalls_with_another_cause_cost_about_a_millisecond() {
-    let noises = [(100_000, 12_000), (50_000, 15_000), (230_000, 40_000), (SECOND, 300_000)];
+    let noises = [(100_000, 25_000), (80_000, 25_000), (230_000, 40_000), (SECOND, 300_000)];
     for (period_us, stall_us) in noises {
         for logs in [1, 8] {
             let limit = Limit::Noise { period_us, stall_us };
