@@ -15,8 +15,8 @@ class Parser(argparse.ArgumentParser):
         self.quick_defaults = {}
         self.set_defaults(etcd_dir=None, baseline=None, limits=[])
         self.add_argument("--quick", action="store_true", help="a smoke test, whose report goes to --dir")
-        self.add_path("--cored", "target/release/cored", "the server")
-        self.add_path("--loadgen", "target/release/cored-loadgen", "the load generator")
+        self.add_path("--cored", "target/dist/cored", "the server")
+        self.add_path("--loadgen", "target/dist/cored-loadgen", "the load generator")
         self.add_path("--dir", "target/perf", "a directory on the disk to measure, for temporary data")
         self.add_argument("--report", type=os.path.abspath, help=f"default: perf/reports/{name}.md")
 

@@ -31,21 +31,14 @@ pub const DEBUG: Need = Need {
     name: "debug-build",
     steps: &["cargo test --locked --workspace --test integration --no-run"],
 };
-/// One package at a time, as in the README. Together they would get other features of their
-/// dependencies, and `cargo run` would build the server again. Long builds have the lowest priority,
-/// so that they use the time in which tests wait.
-const RELEASE: Need = Need {
-    name: "release-build",
-    steps: &[
-        "nice -n 19 cargo build --locked --release -p cored",
-        "nice -n 19 cargo build --locked --release -p cored-ctl",
-    ],
-};
-/// Selecting `coredctl` too gives the dependencies the same features, so that they are not compiled
-/// again.
+/// Long builds have the lowest priority, so that they use the time in which tests wait.
+const RELEASE: Need =
+    Need { name: "release-build", steps: &["nice -n 19 cargo build --locked --release"] };
+/// Selecting the other binaries' packages too gives the dependencies the same features, so that they
+/// are not compiled again.
 const LOADGEN: Need = Need {
     name: "loadgen-build",
-    steps: &["nice -n 19 cargo build --locked --release -p cored-ctl -p cored-loadgen \
+    steps: &["nice -n 19 cargo build --locked --release -p cored -p cored-ctl -p cored-loadgen \
         --bin cored-loadgen"],
 };
 const PREVIOUS_RELEASE: Need = Need {
