@@ -11,6 +11,7 @@ mod bad_input;
 mod blind_tools;
 mod cluster;
 mod cluster_faults;
+mod commands;
 mod conditions;
 mod costs;
 mod differences;

@@ -156,6 +156,15 @@ pub fn system(error: &std::io::Error) -> String {
     text.split(" (os error").next().unwrap_or_default().to_lowercase()
 }
 
+/// Parses a TTL, as a number of seconds or as a duration. Returns seconds, rounded up.
+pub fn parse_ttl(text: &str) -> Result<i64, String> {
+    let as_duration = |_| parse_duration(text).map(|ttl| ttl.as_secs_f64().ceil() as i64);
+    match text.parse().or_else(as_duration) {
+        Ok(ttl_s @ 1..) => Ok(ttl_s),
+        _ => Err("expected a positive duration, such as 30s".to_owned()),
+    }
+}
+
 /// Parses a duration, such as `300ms` or `1h30m`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     const UNITS: [(&str, f64); 8] = [

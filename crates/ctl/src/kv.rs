@@ -9,12 +9,12 @@ use bytes::Bytes;
 use clap::Args;
 use cored_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use cored_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse,
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
+    LeaseRevokeRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse,
 };
 use cored_store::types::prefix_end;
 
-use crate::client::{Client, RANGE_STREAM, Response as _};
+use crate::client::{Client, Error, RANGE_STREAM, Response as _};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::go;
@@ -195,6 +195,9 @@ pub struct Put {
     /// Lease to attach the key to, in hexadecimal.
     #[arg(long, default_value = "0", hide_default_value = true, value_name = "ID")]
     lease: String,
+    /// Delete the key after this time, such as 30s, by attaching it to a new lease.
+    #[arg(long, value_parser = go::parse_ttl, value_name = "DURATION", conflicts_with_all = ["lease", "ignore_lease"])]
+    ttl: Option<i64>,
     /// Print the previous key and value.
     #[arg(long)]
     prev_kv: bool,
@@ -207,15 +210,28 @@ pub struct Put {
 }
 
 impl Put {
-    pub async fn run(self, context: Context) -> Outcome {
-        let request = self.request()?;
-        let response = context.client()?.call(&request).await?;
-        put(&context.out, &response)
+    pub async fn run(mut self, context: Context) -> Outcome {
+        let ttl_s = self.ttl.take();
+        let mut request = self.request()?;
+        let client = context.client()?;
+        if let Some(ttl) = ttl_s {
+            request.lease = client.call(&LeaseGrantRequest { ttl, id: 0 }).await?.id;
+        }
+        let response = client.call(&request).await;
+        // After any other error the key may have been written, and a revocation would delete it.
+        if ttl_s.is_some() && response.as_ref().is_err_and(Error::is_rejection) {
+            // If this fails, the empty lease expires.
+            let _ = client.call(&LeaseRevokeRequest { id: request.lease }).await;
+        }
+        put(&context.out, &response?)
     }
 
     pub fn request(&self) -> Result<PutRequest, Failure> {
         const MISSING_ARGUMENTS: &str =
             "put command needs 1 argument and input from stdin or 2 arguments";
+        if self.ttl.is_some() {
+            return Err(Failure::bad_args("a transaction cannot grant a lease; use --lease"));
+        }
         let key = self.words.first().ok_or_else(|| Failure::bad_args(MISSING_ARGUMENTS))?;
         let value = match self.words.get(1) {
             Some(_) if self.ignore_value => {

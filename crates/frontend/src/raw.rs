@@ -5,6 +5,7 @@
 //! GET, HEAD  200 and the value, or 404     ?revision=N         an older value
 //!                                          If-None-Match: "N"  304 if the key was not changed since
 //! PUT        204                           ?lease=ID           attaches the key to a lease
+//!                                          ?ttl=30s            or to a new one
 //! DELETE     204, or 404
 //!                                          If-Match: "N"       412 if the key was changed since
 //!                                          If-None-Match: *    412 if the key exists
@@ -21,6 +22,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use cored_api::status::{Code, Status};
 use cored_api::{Call, LargeResponse, Response as Message, http::endpoints};
+use cored_config::go;
 use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -51,19 +53,33 @@ const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found
 const PRECONDITION_FAILED: Status =
     Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
 
+/// The errors of a write that was certainly not applied.
+const REJECTIONS: [Code; 4] = [
+    Code::InvalidArgument,
+    Code::PermissionDenied,
+    Code::ResourceExhausted,
+    Code::FailedPrecondition,
+];
+
 pub(super) async fn respond<C: Service, B: IncomingBody>(
     front: &Front<C>,
     origin: &ConnectionInfo,
     key: Bytes,
     parts: Parts,
-    body: B,
+    mut body: B,
 ) -> Response<Body> {
     let result = match parts.method {
         Verb::GET | Verb::HEAD => read(front, origin, key, &parts).await,
         Verb::PUT | Verb::DELETE if cross_site::is_cross_site(&parts.headers, &parts.uri) => {
             Err(CROSS_SITE)
         }
-        Verb::PUT | Verb::DELETE => write(front, origin, key, &parts, body).await,
+        Verb::PUT | Verb::DELETE => {
+            let written = write(front, origin, key, &parts, &mut body).await;
+            if written.is_err() {
+                receiving::discard(&mut body).await;
+            }
+            written
+        }
         _ => Ok(not_allowed()),
     };
     let mut response = result.unwrap_or_else(|status| {
@@ -103,8 +119,11 @@ async fn read<C: Service>(
     key: Bytes,
     parts: &Parts,
 ) -> Result<Response<Body>, Status> {
-    let range =
-        pb::RangeRequest { key, revision: number(parts, "revision")?, ..Default::default() };
+    let revision = match parameter(parts, &["revision"])? {
+        Some((name, text)) => text.parse().map_err(|_| invalid_value(name, &text))?,
+        None => 0,
+    };
+    let range = pb::RangeRequest { key, revision, ..Default::default() };
     let receive = async |_| Ok(range.encode_to_vec().into());
     let (mut call, response) = invoke(front, origin, parts, Method::Range, receive).await?;
     let (mut range, large) = match response {
@@ -156,10 +175,26 @@ fn describe(kv: &KeyValue, revision: i64, headers: &mut HeaderMap) {
         ("kv-create-revision", kv.create_revision),
         ("kv-mod-revision", kv.mod_revision),
         ("kv-version", kv.version),
-        ("kv-lease", kv.lease),
     ] {
         headers.insert(HeaderName::from_static(name), value.into());
     }
+    headers.insert("kv-lease", lease_header(kv.lease));
+}
+
+fn lease_header(id: i64) -> HeaderValue {
+    match id {
+        0 => HeaderValue::from_static("0"),
+        id => HeaderValue::try_from(format!("{id:016x}")).expect("ASCII"),
+    }
+}
+
+/// Parses 16 hexadecimal digits, as `coredctl` prints them. The JSON gateway has to use decimal IDs,
+/// so any other length is decimal.
+fn parse_lease(text: &str) -> Option<i64> {
+    if text.len() == 16 {
+        return u64::from_str_radix(text, 16).ok().map(u64::cast_signed);
+    }
+    text.parse().ok()
 }
 
 fn etag(mod_revision: i64) -> HeaderValue {
@@ -180,30 +215,50 @@ async fn write<C: Service, B: IncomingBody>(
     origin: &ConnectionInfo,
     key: Bytes,
     parts: &Parts,
-    mut body: B,
+    body: &mut B,
 ) -> Result<Response<Body>, Status> {
     let compare = conditions(&parts.headers, &key)?;
-    let lease = if parts.method == Verb::PUT { Some(number(parts, "lease")?) } else { None };
+    let names: &[&str] = if parts.method == Verb::PUT { &["lease", "ttl"] } else { &[] };
+    let parameter = parameter(parts, names)?;
+    let lease = match &parameter {
+        None => 0,
+        Some(("ttl", text)) => {
+            let ttl = go::parse_ttl(text).map_err(|_| invalid_value("ttl", text))?;
+            let grant = async |_| Ok(pb::LeaseGrantRequest { ttl, id: 0 }.encode_to_vec().into());
+            let granted = invoke_small(front, origin, parts, Method::LeaseGrant, grant).await?;
+            decode::<pb::LeaseGrantResponse>(granted)?.id
+        }
+        Some((name, text)) => parse_lease(text).ok_or_else(|| invalid_value(name, text))?,
+    };
     let receive = async |bytes_max| {
-        let operation = match lease {
-            Some(lease) => {
-                let value = whole(origin, &mut body, bytes_max).await?;
-                Operation::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
-            }
-            None => Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..<_>::default() }),
+        let operation = if parts.method == Verb::PUT {
+            let value = whole(origin, body, bytes_max).await?;
+            Operation::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
+        } else {
+            Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..<_>::default() })
         };
         let success = vec![pb::RequestOp { request: Some(operation) }];
         Ok(pb::TxnRequest { compare, success, failure: Vec::new() }.encode_to_vec().into())
     };
-    let invoked = invoke(front, origin, parts, Method::Txn, receive).await;
-    if invoked.is_err() {
-        receiving::discard(&mut body).await;
+    let txn = invoke_small(front, origin, parts, Method::Txn, receive).await;
+    let response = txn.and_then(|txn| write_response(parts, decode(txn)?, lease));
+    // After any other error the key may have been written, and a revocation would delete it.
+    if let Err(status) = &response
+        && REJECTIONS.contains(&status.code)
+        && matches!(parameter, Some(("ttl", _)))
+    {
+        let revoke = async |_| Ok(pb::LeaseRevokeRequest { id: lease }.encode_to_vec().into());
+        // If this fails, the empty lease expires.
+        let _ = invoke_small(front, origin, parts, Method::LeaseRevoke, revoke).await;
     }
-    let (mut call, response) = invoked?;
-    call.finish(Code::Ok);
-    call.messages_sent(1);
-    let Message::Whole(response, _held) = response else { return Err(json::MALFORMED) };
-    let txn: pb::TxnResponse = decode(response)?;
+    response
+}
+
+fn write_response(
+    parts: &Parts,
+    txn: pb::TxnResponse,
+    lease: i64,
+) -> Result<Response<Body>, Status> {
     if !txn.succeeded {
         return Err(PRECONDITION_FAILED);
     }
@@ -217,6 +272,7 @@ async fn write<C: Service, B: IncomingBody>(
     response.headers_mut().insert("kv-revision", revision.into());
     if parts.method == Verb::PUT {
         response.headers_mut().insert(ETAG, etag(revision));
+        response.headers_mut().insert("kv-lease", lease_header(lease));
     }
     Ok(response)
 }
@@ -296,16 +352,44 @@ async fn invoke<C: Service>(
     }
 }
 
+/// Like [`invoke`], for a response without rows.
+async fn invoke_small<C: Service>(
+    front: &Front<C>,
+    origin: &ConnectionInfo,
+    parts: &Parts,
+    method: Method,
+    receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
+) -> Result<Bytes, Status> {
+    let (mut call, response) = invoke(front, origin, parts, method, receive).await?;
+    call.finish(Code::Ok);
+    call.messages_sent(1);
+    let Message::Whole(response, _) = response else { return Err(json::MALFORMED) };
+    Ok(response)
+}
+
 fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|_| json::MALFORMED)
 }
 
-/// Parses a numeric query parameter, defaulting to 0.
-fn number(parts: &Parts, name: &str) -> Result<i64, Status> {
-    match endpoints::values(parts.uri.query().unwrap_or_default(), name).next() {
-        None => Ok(0),
-        Some(text) => text.parse().map_err(|_| invalid(&format!("invalid {name}: {text:?}"))),
+/// Returns the name and the value of the query's only parameter, which must have one of `names`.
+fn parameter<'a>(parts: &'a Parts, names: &[&str]) -> Result<Option<(&'a str, String)>, Status> {
+    let mut found = None;
+    for pair in parts.uri.query().unwrap_or_default().split_terminator('&') {
+        let (name, encoded) = pair.split_once('=').unwrap_or((pair, ""));
+        if !names.contains(&name) {
+            return Err(invalid(&format!("unknown parameter for {}: {name:?}", parts.method)));
+        }
+        if let Some((first, _)) = found {
+            return Err(invalid(&format!("the parameter {name} cannot be combined with {first}")));
+        }
+        let value = endpoints::values(pair, name).next();
+        found = Some((name, value.ok_or_else(|| invalid_value(name, encoded))?));
     }
+    Ok(found)
+}
+
+fn invalid_value(name: &str, text: &str) -> Status {
+    invalid(&format!("invalid {name}: {text:?}"))
 }
 
 fn invalid(text: &str) -> Status {

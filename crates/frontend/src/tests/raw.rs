@@ -115,7 +115,7 @@ fn a_value_is_returned_with_its_revisions_and_security_headers() {
         "kv-create-revision: 5",
         "kv-mod-revision: 7",
         "kv-version: 2",
-        "kv-lease: 3",
+        "kv-lease: 0000000000000003",
         "x-content-type-options: nosniff",
         "content-security-policy: default-src 'none'; frame-ancestors 'none'; sandbox",
         "cross-origin-resource-policy: same-origin",
