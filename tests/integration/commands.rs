@@ -1,5 +1,8 @@
 //! The everyday commands that etcd lacks.
 
+use std::io::{Read as _, Write as _};
+use std::process::Stdio;
+
 use crate::common::{Server, ctl};
 
 fn run(server: &Server, line: &str) -> Result<String, String> {
@@ -39,4 +42,67 @@ fn a_ttl_grants_a_lease_whose_id_works_everywhere() {
         assert_eq!(raw("PUT", &format!("other?lease={id}")).status, 204);
         assert_has(&ok(&server, &format!("lease timetolive {id} --keys")), &["TTL(600s)", "other"]);
     }
+}
+
+#[test]
+fn revert_restores_a_prefix_in_transactions_that_the_server_accepts() {
+    let server = Server::start_with(|command| {
+        command.args(["--max-txn-ops=50", "--max-request-bytes=30000"]);
+    });
+    let mut good = 0;
+    for number in 0..150 {
+        good = server.put(&format!("a/{number:03}"), &"v".repeat(number * 20));
+    }
+    let expected = ok(&server, "get --prefix a/");
+    ok(&server, "del --prefix a/");
+    for key in ["a/007", "a/new", "b"] {
+        server.put(key, "later");
+    }
+    let deletion = format!("revision {}: a/149 deleted", good + 1);
+    assert_has(&ok(&server, "history --prefix a/"), &[&deletion, "a/new version 1"]);
+
+    let revert = format!("revert a/ --prefix --to-rev {good} --yes");
+    let shown = ["a/001: recreate", "a/007: change\n- later\n+ v", "a/new: delete", "151 keys"];
+    assert_has(&ok(&server, &revert), &shown);
+    assert_eq!(ok(&server, "get --prefix a/"), expected);
+    assert_eq!(server.get("b").as_deref(), Some("later"));
+    assert_has(&ok(&server, &revert), &["Nothing to revert."]);
+
+    ok(&server, &format!("compaction {}", good + 1));
+    assert_has(&run(&server, &revert).expect_err("compacted"), &["compacted", "--archive"]);
+}
+
+#[test]
+fn revert_asks_and_overwrites_nothing_that_it_has_not_shown() {
+    let server = Server::start();
+    server.put("a", "good");
+    server.put("a", "bad");
+    for (reply, error) in [("n\n", "nothing was changed"), ("y\n", "has changed since")] {
+        let mut command = ctl::command(&[server.port()], &["revert", "a", "--to-rev=2"]);
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut child = command.spawn().expect("it runs");
+        child.stderr.as_mut().expect("piped").read_exact(&mut [0]).expect("a question");
+        server.put("a", "concurrent");
+        child.stdin.take().expect("piped").write_all(reply.as_bytes()).expect("it reads");
+        let output = child.wait_with_output().expect("it exits");
+        assert!(!output.status.success());
+        assert_has(&String::from_utf8_lossy(&output.stderr), &[error]);
+        assert_eq!(server.get("a").as_deref(), Some("concurrent"));
+    }
+}
+
+#[test]
+fn revert_lets_no_key_outlive_its_lease() {
+    let server = Server::start();
+    let [kept, gone] = ["a/kept", "a/gone"].map(|key| {
+        let id = ok(&server, "lease grant 600").split(' ').nth(1).expect("an ID").to_owned();
+        ok(&server, &format!("put {key} 1 --lease {id}"));
+        id
+    });
+    server.put("a/kept", "1");
+    ok(&server, &format!("lease revoke {gone}"));
+    let shown = ok(&server, "revert a/ --prefix --to-rev 3 --yes");
+    assert_has(&shown, &["a/gone: skip", &gone, &kept, "Reverted 1 key "]);
+    assert_eq!(server.get("a/gone"), None);
+    assert_has(&ok(&server, &format!("lease timetolive {kept} --keys")), &["a/kept"]);
 }

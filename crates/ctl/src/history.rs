@@ -15,7 +15,7 @@ use crate::client::{Client, Error, Response as _};
 use crate::event::is_delete;
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
-use crate::paging::Pages;
+use crate::paging::{Difference, Differences, Pages};
 use crate::print::{Format, Outcome, Printer, event};
 use crate::watch::Feed;
 use crate::{kv, readable};
@@ -28,38 +28,42 @@ pub struct History {
     /// The key.
     #[arg(value_name = "KEY")]
     word: OsString,
+    /// Show all keys with the prefix KEY. The versions that the compaction has kept come first, by key.
+    #[arg(long)]
+    prefix: bool,
 }
 
 impl History {
     pub async fn run(self, context: Context) -> Outcome {
         let client = Rc::new(context.client()?);
-        let key = kv::bytes(&self.word);
-        let mut past = HistoryReader::open(&client, (key.clone(), Bytes::new()), false).await?;
+        let span = kv::key_or_prefix(&self.word, self.prefix);
+        let mut past = HistoryReader::open(&client, span.clone(), false).await?;
         if past.compacted > 0 {
             // A compaction keeps the version that was current at its revision.
-            let request = RangeRequest { key, revision: past.compacted, ..<_>::default() };
-            if let Some(kv) = client.call(&request).await?.kvs.into_iter().next() {
-                print(&context.out, &Event { kv: Some(kv), ..<_>::default() })?;
+            let mut kept = Pages::new(&client, span, past.compacted, false);
+            while let Some(kv) = kept.next().await? {
+                self.print(&context.out, &Event { kv: Some(kv), ..<_>::default() })?;
             }
         }
         while let Some(event) = past.next().await? {
-            print(&context.out, &event)?;
+            self.print(&context.out, &event)?;
         }
         Ok(())
     }
-}
 
-fn print(out: &Printer, event: &Event) -> Outcome {
-    show(out, event, || {
-        let pair = event.kv.clone().unwrap_or_default();
-        let revision = pair.mod_revision;
-        if is_delete(event) {
-            return format!("revision {revision}: deleted\n");
-        }
-        let version = pair.version;
-        let value = readable::readable(&pair.value);
-        format!("revision {revision}: version {version}\n{value}\n")
-    })
+    fn print(&self, out: &Printer, event: &Event) -> Outcome {
+        show(out, event, || {
+            let pair = event.kv.clone().unwrap_or_default();
+            let revision = pair.mod_revision;
+            let key = if self.prefix { readable::key(&pair.key) + " " } else { String::new() };
+            if is_delete(event) {
+                return format!("revision {revision}: {key}deleted\n");
+            }
+            let version = pair.version;
+            let value = readable::readable(&pair.value);
+            format!("revision {revision}: {key}version {version}\n{value}\n")
+        })
+    }
 }
 
 /// Shows which keys differ between two revisions.
@@ -84,32 +88,12 @@ impl Diff {
         }
         let client = context.client()?;
         let span = kv::prefix(kv::bytes(&self.prefix));
-        let mut olds = Pages::new(&client, span.clone(), self.old, true);
-        let mut news = Pages::new(&client, span, self.new, true);
-        let mut old = olds.next().await?;
-        let mut new = news.next().await?;
-        loop {
-            let (has_old, has_new) = match (&old, &new) {
-                (None, None) => return Ok(()),
-                (Some(old), Some(new)) => (old.key <= new.key, new.key <= old.key),
-                (old, new) => (old.is_some(), new.is_some()),
-            };
-            let mut before = None;
-            let mut after = None;
-            if has_old {
-                before = old;
-                old = olds.next().await?;
-            }
-            if has_new {
-                after = new;
-                new = news.next().await?;
-            }
-            let revision = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.mod_revision);
-            if revision(&before) == revision(&after) {
-                continue;
-            }
-            let before = with_value(&client, before, self.old).await?;
-            let after = with_value(&client, after, self.new).await?;
+        let olds = Pages::new(&client, span.clone(), self.old, true);
+        let news = Pages::new(&client, span, self.new, true);
+        let mut differences = Differences { olds, news };
+        while let Some(Difference { old, new, .. }) = differences.next().await? {
+            let before = with_value(&client, old, self.old).await?;
+            let after = with_value(&client, new, self.new).await?;
             let kind = if after.is_some() { EventType::Put } else { EventType::Delete };
             let gone =
                 || before.as_ref().map(|kv| KeyValue { key: kv.key.clone(), ..<_>::default() });
@@ -123,6 +107,7 @@ impl Diff {
                 format!("{key}\n{}", readable::compared(before.as_deref(), after.as_deref()))
             })?;
         }
+        Ok(())
     }
 }
 

@@ -388,6 +388,10 @@ fn span(
     })
 }
 
+pub fn key_or_prefix(word: &OsString, is_prefix: bool) -> (Bytes, Bytes) {
+    if is_prefix { prefix(bytes(word)) } else { (bytes(word), Bytes::new()) }
+}
+
 pub fn prefix(key: Bytes) -> (Bytes, Bytes) {
     if key.is_empty() {
         return (OPEN.into(), OPEN.into());

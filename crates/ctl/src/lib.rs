@@ -8,6 +8,7 @@
 //! args, flags        the command line
 //! print, readable    output in etcdctl's formats, and human-readable output
 //! kv, txn, watch     key commands; paging and history read large ranges and old versions
+//! revert             undoes changes from the history
 //! event              helpers for watch events
 //! lease, lock        commands that hold a lease
 //! member, endpoint, cluster, users, limit, mirror, check
@@ -59,6 +60,7 @@ mod member;
 mod mirror;
 mod recover;
 mod report;
+mod revert;
 mod source;
 mod space;
 mod txn;
@@ -111,6 +113,7 @@ enum Command {
     Compaction(kv::Compaction),
     History(history::History),
     Diff(history::Diff),
+    Revert(revert::Revert),
     Space(space::Space),
     Hot(load::Hot),
     Slow(load::Slow),
@@ -263,6 +266,7 @@ async fn execute(command: Command, context: Context, name: Name) -> Outcome {
         Command::Compaction(compaction) => compaction.run(context).await,
         Command::History(history) => history.run(context).await,
         Command::Diff(diff) => diff.run(context).await,
+        Command::Revert(revert) => revert.run(context).await,
         Command::Space(space) => space.run(context).await,
         Command::Hot(hot) => hot.run(context).await,
         Command::Slow(slow) => slow.run(context).await,

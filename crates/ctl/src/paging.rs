@@ -39,6 +39,11 @@ impl<'a> Pages<'a> {
 
     /// Returns the next key. Fails if the revision has been compacted in the meantime.
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
+        self.peek().await?;
+        Ok(self.rest.pop())
+    }
+
+    async fn peek(&mut self) -> Result<Option<&KeyValue>, Error> {
         while self.rest.is_empty() && self.has_more {
             let response = match self.client.call(&self.request).await {
                 // With large values, a page can exceed the message size limit or time out.
@@ -64,6 +69,36 @@ impl<'a> Pages<'a> {
             }
             self.rest.reverse();
         }
-        Ok(self.rest.pop())
+        Ok(self.rest.last())
+    }
+}
+
+/// Iterates over the keys that were written between two revisions of a range, in order.
+pub struct Differences<'a> {
+    pub olds: Pages<'a>,
+    pub news: Pages<'a>,
+}
+
+/// A key at both revisions. It exists in at least one.
+pub struct Difference {
+    pub key: Bytes,
+    pub old: Option<KeyValue>,
+    pub new: Option<KeyValue>,
+}
+
+impl Differences<'_> {
+    pub async fn next(&mut self) -> Result<Option<Difference>, Error> {
+        loop {
+            let heads = [self.olds.peek().await?, self.news.peek().await?];
+            let Some(key) = heads.into_iter().flatten().map(|kv| kv.key.clone()).min() else {
+                return Ok(None);
+            };
+            let old = self.olds.rest.pop_if(|kv| kv.key == key);
+            let new = self.news.rest.pop_if(|kv| kv.key == key);
+            let revision = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.mod_revision);
+            if revision(&old) != revision(&new) {
+                return Ok(Some(Difference { key, old, new }));
+            }
+        }
     }
 }
