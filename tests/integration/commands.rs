@@ -3,6 +3,8 @@
 use std::io::{Read as _, Write as _};
 use std::process::Stdio;
 
+use crate::common::cluster::Cluster;
+use crate::common::wait::wait_until;
 use crate::common::{Server, ctl};
 
 fn run(server: &Server, line: &str) -> Result<String, String> {
@@ -105,4 +107,25 @@ fn revert_lets_no_key_outlive_its_lease() {
     assert_has(&shown, &["a/gone: skip", &gone, &kept, "Reverted 1 key "]);
     assert_eq!(server.get("a/gone"), None);
     assert_has(&ok(&server, &format!("lease timetolive {kept} --keys")), &["a/kept"]);
+}
+
+#[test]
+fn status_shows_all_members_in_80_columns() {
+    let mut cluster = Cluster::start();
+    let ports = cluster.ports();
+    let wait_for = |parts: &[&str]| {
+        wait_until(&format!("a status with {parts:?}"), || {
+            let Ok(text) = ctl::run(&ports[..1], &["status"]) else { return false };
+            assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+            parts.iter().all(|part| text.contains(part))
+        });
+    };
+    wait_for(&["  leader", "  follower", "no backup"]);
+    cluster.members[2].process.kill();
+    wait_for(&["  leader", "  unknown", "is not responding"]);
+
+    let other = Server::start();
+    let error = ctl::run(&[ports[0], other.port()], &["status", "--command-timeout=5s"])
+        .expect_err("two clusters");
+    assert_has(&error, &["is in cluster"]);
 }

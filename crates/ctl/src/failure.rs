@@ -216,7 +216,7 @@ fn advice(error: &Error) -> Option<String> {
             "It has expired or was revoked. `lease list` shows the others."
         }
         "root user does not exist" => "Create it first: `user add root`",
-        "not leader" | "no leader" => "`endpoint status --cluster` shows the leader.",
+        "not leader" | "no leader" => "`status` shows the leader.",
         _ => return None,
     };
     Some(advice.to_owned())

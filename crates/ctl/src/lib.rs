@@ -117,6 +117,7 @@ enum Command {
     Space(space::Space),
     Hot(load::Hot),
     Slow(load::Slow),
+    Status(report::status::Status),
     Report(report::Report),
     Recover(recover::Recover),
     #[command(subcommand)]
@@ -270,6 +271,7 @@ async fn execute(command: Command, context: Context, name: Name) -> Outcome {
         Command::Space(space) => space.run(context).await,
         Command::Hot(hot) => hot.run(context).await,
         Command::Slow(slow) => slow.run(context).await,
+        Command::Status(status) => status.run(context).await,
         Command::Report(report) => report.run(context).await,
         Command::Recover(recover) => recover.run(context).await,
         Command::Follow(follow) => follow.run(context).await,

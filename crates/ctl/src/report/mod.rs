@@ -3,12 +3,14 @@
 //!
 //! ```text
 //! verdict    detects problems
+//! status     shows them on one screen, without an archive
 //! machine    this machine's state, and the log tails of its members
 //! archive    writes the .tar.gz file
 //! ```
 
 mod archive;
 mod machine;
+pub mod status;
 mod verdict;
 
 use std::path::PathBuf;
@@ -19,7 +21,7 @@ use cored_client::Down;
 use cored_config::without_secrets;
 use cored_follow::all;
 use cored_follow::survey::{Prober as _, greeting};
-use cored_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest};
+use cored_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use futures_lite::future::zip;
 use serde_json::Value;
 
@@ -58,7 +60,7 @@ impl Report {
     /// not an error.
     pub async fn run(self, context: Context) -> Outcome {
         let client = context.client()?;
-        let (members, found) = collect(&client).await;
+        let (members, found) = collect(&client, Depth::Full).await;
         let time = machine::time();
         let FirstPage { summary, text: first, do_writes_fail } =
             first_page(&time, &members, &found);
@@ -87,6 +89,14 @@ impl Report {
     }
 }
 
+/// How much each member is asked.
+#[derive(Clone, Copy, PartialEq)]
+enum Depth {
+    /// Its status, its conditions and one sample of its metrics, so all rates are zero.
+    Current,
+    Full,
+}
+
 /// A member to query.
 struct Target {
     name: String,
@@ -96,7 +106,7 @@ struct Target {
 
 /// Queries all members that any endpoint knows, concurrently. Prefers `--endpoints`, because a
 /// member's advertised URLs may be unreachable from here.
-async fn collect(client: &Client) -> (Vec<Member>, Vec<MemberReport>) {
+async fn collect(client: &Client, depth: Depth) -> (Vec<Member>, Vec<MemberReport>) {
     let request = MemberListRequest::default();
     let list = async |endpoint: &String| client.only(endpoint).call(&request).await;
     let endpoints = &client.settings().endpoints;
@@ -133,7 +143,7 @@ async fn collect(client: &Client) -> (Vec<Member>, Vec<MemberReport>) {
         let id = format!("{:x}", member.id);
         let facts = Facts { name, endpoint, id, ..Facts::default() };
         let (mut found, (down, responds_to_peers)) =
-            zip(MemberReport::collect(&client, facts), probe(&client, &member)).await;
+            zip(MemberReport::collect(&client, facts, depth), probe(&client, &member)).await;
         found.facts.down = down;
         found.facts.responds_to_peers = responds_to_peers;
         found
@@ -162,6 +172,7 @@ async fn probe(client: &Client, member: &Member) -> (Option<Down>, bool) {
 #[derive(Default)]
 struct MemberReport {
     facts: Facts,
+    status: Option<StatusResponse>,
     command_line: Vec<String>,
     slow: Vec<Value>,
     /// File names and contents for the archive.
@@ -169,7 +180,7 @@ struct MemberReport {
 }
 
 impl MemberReport {
-    async fn collect(client: &Client, facts: Facts) -> MemberReport {
+    async fn collect(client: &Client, facts: Facts, depth: Depth) -> MemberReport {
         let mut found = MemberReport { facts, ..MemberReport::default() };
         if found.facts.endpoint.is_empty() {
             return found;
@@ -183,19 +194,27 @@ impl MemberReport {
                 version => format!("cored {version}"),
             };
             found.pages.push(("status.txt", format!("{status:#?}\n")));
+            found.status = Some(status);
         }
         let before = page(client, "/metrics").await.map(|page| Sample::parse(&page));
         if before.is_none() && found.facts.release.is_empty() {
             return found;
         }
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-        if let (Some(before), Some(page)) = (before, page(client, "/metrics").await) {
-            found.facts.samples = Some((before, Sample::parse(&page)));
-            found.pages.push(("metrics.txt", page));
+        if depth == Depth::Current {
+            found.facts.samples = before.map(|sample| (sample.clone(), sample));
+        } else {
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            if let (Some(before), Some(page)) = (before, page(client, "/metrics").await) {
+                found.facts.samples = Some((before, Sample::parse(&page)));
+                found.pages.push(("metrics.txt", page));
+            }
         }
         if let Some(conditions) = conditions(client).await {
             found.facts.conditions = conditions.iter().map(Condition::from_json).collect();
             found.pages.push(("conditions.json", format!("{:#}\n", Value::from(conditions))));
+        }
+        if depth == Depth::Current {
+            return found;
         }
         for (name, path) in
             [("health.json", "/health?serializable=true"), ("version.json", "/version")]
@@ -225,6 +244,13 @@ impl MemberReport {
     }
 }
 
+fn links<'a>(facts: &'a [Facts], members: &'a [Member]) -> Links<'a> {
+    // A member that is starting does not know its ID yet.
+    let samples =
+        facts.iter().filter_map(|it| it.samples.as_ref()).filter(|(_, now)| !now.id.is_empty());
+    Links::new(samples.map(|(before, now)| (before, now)), members)
+}
+
 struct FirstPage {
     /// Its beginning, for the terminal.
     summary: String,
@@ -238,10 +264,7 @@ fn first_page(time: &str, members: &[Member], found: &[MemberReport]) -> FirstPa
     let took = |request: &Value| request["took_ms"].as_f64().unwrap_or_default();
     slow.sort_by(|a, b| took(b).total_cmp(&took(a)));
 
-    // A member that is starting does not know its ID yet.
-    let samples =
-        facts.iter().filter_map(|it| it.samples.as_ref()).filter(|(_, now)| !now.id.is_empty());
-    let links = Links::new(samples.map(|(before, now)| (before, now)), members);
+    let links = links(&facts, members);
     let Verdict { lines, do_writes_fail } = verdict(&facts, &links, &slow, machine::seconds());
     let mut text = lines.iter().map(|line| format!("- {line}")).collect::<Vec<_>>().join("\n");
     let summary = format!("{text}\n\n{}", links.table());
