@@ -27,6 +27,7 @@ fn client_at(ports: &[u16]) -> Rc<Client> {
         credentials: None,
         token: None,
         dial_timeout: common::TIMEOUT,
+        fails_if_closed: false,
         command_timeout: common::TIMEOUT,
         keepalive: (common::TIMEOUT, common::TIMEOUT),
         send_bytes_max: 2 << 20,

@@ -12,6 +12,7 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::io;
 use std::task::Poll;
 
 use cored_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, StatusRequest};
@@ -127,6 +128,10 @@ impl Client {
                     return Err(error);
                 }
                 errors[place] = Some(error);
+                if settings.fails_if_closed && !race.was_pinned && errors.iter().all(is_closed) {
+                    let text = format!("connection refused at {}", settings.endpoints.join(", "));
+                    return Err(io::Error::new(io::ErrorKind::ConnectionRefused, text).into());
+                }
             }
             pass();
             sleep(RETRY_DELAY).await;
@@ -186,6 +191,10 @@ impl Client {
             Err(error) => Err(error),
         }
     }
+}
+
+fn is_closed(error: &Option<Error>) -> bool {
+    matches!(error, Some(Error::Connect(cause)) if cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Makes the first call of a connection, to which any status is a response. It comes before the

@@ -80,6 +80,9 @@ pub struct Settings {
     /// An existing token to use instead of authenticating.
     pub token: Option<String>,
     pub dial_timeout: Duration,
+    /// Whether a client that has not met its cluster yet fails as soon as the ports of all endpoints
+    /// are closed. Otherwise it waits for a member to start.
+    pub fails_if_closed: bool,
     /// Timeout for short-running calls.
     pub command_timeout: Duration,
     /// Ping interval and ping timeout.

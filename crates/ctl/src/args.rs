@@ -46,6 +46,11 @@ pub fn failure(error: &clap::Error) -> Failure {
             text.trim_start_matches("error: ").trim_end().to_owned()
         }
     };
-    let advice = Some("--help shows the flags and arguments.".to_owned());
-    Failure::Command { code: Code::Error as u8, text: shown, advice }
+    // clap lists the most similar name last.
+    let similar = text(ContextKind::SuggestedSubcommand) + &text(ContextKind::SuggestedArg);
+    let advice = match similar.split_whitespace().next_back() {
+        Some(name) => format!("Did you mean `{name}`?"),
+        None => "--help shows the flags and arguments.".to_owned(),
+    };
+    Failure::Command { code: Code::Error as u8, text: shown, advice: Some(advice) }
 }

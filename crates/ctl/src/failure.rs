@@ -187,6 +187,7 @@ fn connection_advice(why: &str) -> &'static str {
     let advice = [
         ("UnknownIssuer", "Pass the server's CA certificate with --cacert."),
         ("CertificateRequired", "A client certificate is required: --cert and --key"),
+        ("refused", "Is the server running? Specify the members with --endpoints."),
         ("frame with invalid size", "Does its URL begin with https://?"),
     ];
     let found = advice.iter().find(|(part, _)| why.contains(part));
@@ -198,6 +199,7 @@ fn advice(error: &Error) -> Option<String> {
         Error::Deadline { last: Some((endpoint, why)) } => {
             return Some(format!("{endpoint}: {why}. {}", connection_advice(&why.to_string())));
         }
+        Error::Connect(why) => return Some(connection_advice(&why.to_string()).to_owned()),
         Error::Authentication(error) => return advice(error),
         Error::Status { message, .. } => message.strip_prefix("etcdserver: ")?,
         _ => return None,

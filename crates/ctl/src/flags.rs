@@ -60,7 +60,7 @@ pub struct Flags {
     /// Connection timeout [default: 2s].
     #[arg(long, global = true, hide_short_help = true, value_parser = go::parse_duration, value_name = "DURATION")]
     dial_timeout: Option<Duration>,
-    /// Timeout for short-running commands [default: 5s].
+    /// Timeout for short-running commands. If set, a refused connection is retried [default: 5s].
     #[arg(long, global = true, hide_short_help = true, value_parser = go::parse_duration, value_name = "DURATION")]
     command_timeout: Option<Duration>,
     /// Interval between keepalive pings [default: 2s].
@@ -94,6 +94,8 @@ pub struct Flags {
 pub struct Context {
     flags: Flags,
     pub out: Printer,
+    /// Whether the command waits for a member to start, even without `--command-timeout`.
+    pub waits_for_start: bool,
 }
 
 impl Context {
@@ -115,7 +117,7 @@ impl Context {
         let hex = flags.hex || given(None, "hex", go::parse_bool)?.unwrap_or(false);
         let mut out = Printer::new(format, hex);
         out.is_etcdctl = is_plain;
-        Ok(Context { flags, out })
+        Ok(Context { flags, out, waits_for_start: is_plain })
     }
 
     pub fn has_command_timeout(&self) -> bool {
@@ -187,6 +189,7 @@ impl Context {
             },
             token,
             dial_timeout: seconds(flags.dial_timeout, "dial-timeout", 2)?,
+            fails_if_closed: !self.waits_for_start && !self.has_command_timeout(),
             command_timeout: seconds(flags.command_timeout, "command-timeout", 5)?,
             keepalive: (
                 seconds(flags.keepalive_time, "keepalive-time", 2)?,

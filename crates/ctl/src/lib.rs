@@ -226,7 +226,10 @@ pub fn main() -> ExitCode {
 
 async fn run(name: Name) -> Outcome {
     let Some(CommandLine { flags, command }) = parse(name)? else { return Ok(()) };
-    let context = Context::new(flags, name != Name::Coredctl)?;
+    let mut context = Context::new(flags, name != Name::Coredctl)?;
+    // These are usually started together with their servers.
+    context.waits_for_start |=
+        matches!(command, Command::Archive(_) | Command::Cluster(_) | Command::MakeMirror(_));
     let out = context.out.clone();
     let done = execute(command, context, name).await;
     // Flush even on failure, so that earlier output is not lost.

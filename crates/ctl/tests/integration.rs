@@ -29,3 +29,20 @@ fn a_mistaken_url_or_key_is_rejected_and_creates_nothing() {
     }
     assert_eq!(directory.path().read_dir().expect("a directory").count(), 0);
 }
+
+#[test]
+fn a_first_mistake_gets_a_hint() {
+    for (arguments, text) in [
+        ("histroy a", "Did you mean `history`?"),
+        ("lease grnat 5", "Did you mean `grant`?"),
+        ("get a --prefx", "Did you mean `--prefix`?"),
+        ("get a", "Error: cannot connect: connection refused at 127.0.0.1:1, 127.0.0.1:2"),
+        ("get a --command-timeout 300ms", "Error: context deadline exceeded"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+        command.env_clear().env("ETCDCTL_ENDPOINTS", "127.0.0.1:1,127.0.0.1:2");
+        let output = command.args(arguments.split(' ')).output().expect("it runs");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(text), "{arguments}: {error}");
+    }
+}
