@@ -1,11 +1,11 @@
 //! The everyday commands that etcd lacks.
 
 use std::io::{Read as _, Write as _};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use crate::common::cluster::Cluster;
 use crate::common::wait::wait_until;
-use crate::common::{Server, ctl};
+use crate::common::{self, Process, Server, ctl};
 
 fn run(server: &Server, line: &str) -> Result<String, String> {
     let endpoint = format!("--endpoints=127.0.0.1:{}", server.port());
@@ -128,4 +128,32 @@ fn status_shows_all_members_in_80_columns() {
     let error = ctl::run(&[ports[0], other.port()], &["status", "--command-timeout=5s"])
         .expect_err("two clusters");
     assert_has(&error, &["is in cluster"]);
+}
+
+#[test]
+fn a_backup_from_several_endpoints_starts_with_the_command_that_its_restore_prints() {
+    let server = Server::start();
+    server.put("a", "saved");
+    let directory = common::directory();
+    let [closed, client, peer] = [(); 3].map(|()| common::free_port());
+    let run = |arguments: &[&str]| {
+        let mut command = ctl::command(&[closed, server.port()], arguments);
+        ctl::output(command.current_dir(directory.path())).expect("it succeeds")
+    };
+    run(&["snapshot", "save", "file"]);
+    let urls = format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer}");
+    let members = format!("--initial-cluster=b=http://127.0.0.1:{peer}");
+    let text =
+        run(&["snapshot", "restore", "file", "--name=b", "--data-dir=b's data", &urls, &members]);
+
+    let flags = text.lines().find_map(|line| line.strip_prefix("  cored ")).expect(&text);
+    let url = format!("http://127.0.0.1:{client}");
+    let script =
+        format!("exec \"$0\" {flags} --listen-client-urls={url} --advertise-client-urls={url}");
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &script]).arg(common::binary()).current_dir(directory.path());
+    let _restored = Process::spawn(&mut shell);
+    wait_until("the restored key", || {
+        ctl::run(&[client], &["get", "a"]).is_ok_and(|text| text.contains("saved"))
+    });
 }

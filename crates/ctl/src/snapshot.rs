@@ -4,12 +4,14 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cored_client::snapshot::Format;
-use cored_config::{Config, EarlyExit};
+use cored_config::{Config, EarlyExit, Url};
+use cored_proto::etcdserverpb::MemberListRequest;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::archive::{self, RestorePoint, RestoreTarget};
 use crate::bucket::{BucketFlags, Cache};
+use crate::client::Client;
 use crate::failure::{Code, Failure};
 use crate::file::BackupFile;
 use crate::flags::Context;
@@ -60,12 +62,7 @@ impl Snapshot {
         match self {
             Snapshot::Save { words, native, bucket } => {
                 let [file] = exactly(&words, "snapshot save expects one argument <filename>")?;
-                let client = context.client()?;
-                if let [_, _, ..] = &client.settings().endpoints[..] {
-                    let endpoints = client.settings().endpoints.join(" ");
-                    let text = "snapshot must be requested to one selected node, not multiple";
-                    return Err(Failure::bad_args(format!("{text} [{endpoints}]")));
-                }
+                let client = choose_member(context.client()?, name).await?;
                 let format = if native { Format::Native } else { Format::Etcd };
                 let save = async {
                     match bucket.object(file)? {
@@ -84,10 +81,11 @@ impl Snapshot {
                     save::report_backup(&client).await;
                 }
                 out.line(format_args!("Snapshot saved at {}", file.display()))?;
-                match version.as_str() {
-                    "" => Ok(()),
-                    version => out.line(format_args!("Server version {version}")),
+                // It is not the version of the file, which `snapshot status` shows.
+                if name != Name::Coredctl && !version.is_empty() {
+                    out.line(format_args!("Server version {version}"))?;
                 }
+                Ok(())
             }
             Snapshot::Status { words, bucket } => {
                 let [file] = exactly(&words, "snapshot status requires exactly one argument")?;
@@ -102,7 +100,7 @@ impl Snapshot {
                 let text = format!("Restored into {}: {restored}", config.data_dir.display());
                 // etcdutl prints nothing.
                 match name {
-                    Name::Coredctl => out.line(text),
+                    Name::Coredctl => out.lines([text, restore.how_to_start(&config)]),
                     Name::Etcdctl | Name::Etcdutl => Ok(()),
                 }
             }
@@ -112,6 +110,36 @@ impl Snapshot {
             }
         }
     }
+}
+
+/// Of several endpoints, returns a client of the first whose member is up to date. Without a quorum
+/// none is, but a backup is then needed most.
+async fn choose_member(client: Client, name: Name) -> Result<Client, Failure> {
+    let endpoints = &client.settings().endpoints;
+    if endpoints.len() == 1 {
+        return Ok(client);
+    }
+    if name != Name::Coredctl {
+        let text = "snapshot must be requested to one selected node, not multiple";
+        return Err(Failure::bad_args(format!("{text} [{}]", endpoints.join(" "))));
+    }
+    let mut may_lag = false;
+    for _ in endpoints {
+        let member = client.session().await?;
+        let confirmed = member.call(&MemberListRequest { linearizable: true });
+        match tokio::time::timeout(client.settings().dial_timeout, confirmed).await {
+            Ok(Ok(_)) => return Ok(member),
+            // The download will report that.
+            Ok(Err(error)) if error.is_rejection() => {}
+            _ => may_lag = true,
+        }
+    }
+    if may_lag {
+        eprintln!(
+            "Warning: no member confirms that it has a quorum, so the latest writes may be missing."
+        );
+    }
+    Ok(client)
 }
 
 /// Creates a data directory from a backup.
@@ -176,6 +204,26 @@ impl Source {
 
 impl Restore {
     fn config(&self) -> Result<Config, Failure> {
+        config_of(self.server_flags())
+    }
+
+    fn how_to_start(&self, config: &Config) -> String {
+        let mut flags = self.server_flags();
+        if self.initial_advertise_peer_urls.is_some() {
+            let mut urls = config.advertise_peer_urls.clone();
+            for url in &mut urls {
+                // A server cannot listen on a host name.
+                if url.address().is_none() && !url.is_local() {
+                    url.host = "0.0.0.0".to_owned();
+                }
+            }
+            flags.push(format!("--listen-peer-urls={}", Url::join(&urls)));
+        }
+        let flags: String = flags.iter().map(|flag| format!(" {}", shell_word(flag))).collect();
+        format!("Start it, with any flags for client URLs and TLS that you need:\n  cored{flags}")
+    }
+
+    fn server_flags(&self) -> Vec<String> {
         let flags = [
             ("name", &self.name),
             ("data-dir", &self.data_dir),
@@ -188,8 +236,15 @@ impl Restore {
         let flag = |(name, value): (&str, &Option<String>)| {
             value.as_ref().map(|value| format!("--{name}={value}"))
         };
-        config_of(flags.into_iter().filter_map(flag).collect())
+        flags.into_iter().filter_map(flag).collect()
     }
+}
+
+fn shell_word(text: &str) -> String {
+    if text.chars().all(|c| c.is_alphanumeric() || "-_=,.:/".contains(c)) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Uses the server's flag parser, to get the same defaults and errors.
