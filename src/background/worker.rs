@@ -69,14 +69,14 @@ pub(crate) struct Background {
 }
 
 impl Background {
-    /// Spawns the thread. It calls `ring` when there is a result to [take](Background::take), and
+    /// Spawns the thread. It calls `wake_cores` when there is a result to [take](Background::take), and
     /// `replaced` after fetching a peer's checkpoint, in which case the member must restart.
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
         reserve: DiskReserve,
         peers: CheckpointClient,
         replaced: impl Fn() + Send + 'static,
-        ring: impl Fn() + Send + 'static,
+        wake_cores: impl Fn() + Send + 'static,
     ) -> io::Result<Background> {
         let (jobs, received) = mpsc::channel();
         let built = Arc::new(ConcurrentQueue::unbounded());
@@ -120,7 +120,7 @@ impl Background {
                         drop(build);
                         // The queue is only closed when the process exits.
                         let _ = queue.push(built);
-                        ring();
+                        wake_cores();
                     }
                     Job::Copy(purpose, route) => {
                         if try_copy(&mut checkpoints, &peers, purpose, &route, &reserve) {

@@ -43,7 +43,7 @@ struct Inbox<M> {
 /// One core's end of the mesh.
 pub(super) struct Mesh<M> {
     core: CoreId,
-    posts: Arc<[Inbox<M>]>,
+    inboxes: Arc<[Inbox<M>]>,
     /// The sum of `forwarded_bytes` over all queued batches.
     forwarded_bytes: Arc<AtomicUsize>,
     /// At this sum, reading from peers pauses.
@@ -65,16 +65,16 @@ impl<M> Mesh<M> {
         forwarded_bytes_max: usize,
         weigh: fn(&M) -> usize,
     ) -> Vec<Mesh<M>> {
-        let post = |_| Inbox {
+        let inbox = |_| Inbox {
             queue: ConcurrentQueue::unbounded(),
             poked: AtomicBool::new(false),
             waker: AtomicWaker::new(),
         };
-        let posts: Arc<[Inbox<M>]> = (0..cores).map(post).collect();
+        let inboxes: Arc<[Inbox<M>]> = (0..cores).map(inbox).collect();
         let forwarded_bytes = Arc::new(AtomicUsize::new(0));
         let end = |core| Mesh {
             core: CoreId(core),
-            posts: Arc::clone(&posts),
+            inboxes: Arc::clone(&inboxes),
             forwarded_bytes: Arc::clone(&forwarded_bytes),
             forwarded_bytes_max,
             weigh,
@@ -83,8 +83,8 @@ impl<M> Mesh<M> {
         (0..cores).map(end).collect()
     }
 
-    pub(super) fn bell(&self) -> CoreWaker<M> {
-        CoreWaker(Arc::clone(&self.posts))
+    pub(super) fn core_waker(&self) -> CoreWaker<M> {
+        CoreWaker(Arc::clone(&self.inboxes))
     }
 
     /// Queues the messages in the given order, and then wakes their receivers.
@@ -92,15 +92,15 @@ impl<M> Mesh<M> {
         let mut messages = messages.drain(..).peekable();
         while let Some((to, first)) = messages.next() {
             let forwarded_bytes = (self.weigh)(&first);
-            let mut parcel = Batch { from: self.core, messages: vec![first], forwarded_bytes };
+            let mut batch = Batch { from: self.core, messages: vec![first], forwarded_bytes };
             while let Some((_, next)) = messages.next_if(|(next, _)| *next == to) {
-                parcel.forwarded_bytes += (self.weigh)(&next);
-                parcel.messages.push(next);
+                batch.forwarded_bytes += (self.weigh)(&next);
+                batch.messages.push(next);
             }
-            if parcel.forwarded_bytes > 0 {
-                self.forwarded_bytes.fetch_add(parcel.forwarded_bytes, Ordering::SeqCst);
+            if batch.forwarded_bytes > 0 {
+                self.forwarded_bytes.fetch_add(batch.forwarded_bytes, Ordering::SeqCst);
             }
-            let pushed = self.post(to).queue.push(parcel);
+            let pushed = self.inbox(to).queue.push(batch);
             assert!(pushed.is_ok(), "queues between cores have no bound and are never closed");
             if !self.reached.contains(&to) {
                 self.reached.push(to);
@@ -108,32 +108,32 @@ impl<M> Mesh<M> {
         }
         drop(messages);
         while let Some(core) = self.reached.pop() {
-            self.post(core).waker.wake();
+            self.inbox(core).waker.wake();
         }
     }
 
     /// Makes `core` run a turn.
     pub(super) fn poke(&self, core: CoreId) {
-        let post = self.post(core);
-        post.poked.store(true, Ordering::SeqCst);
-        post.waker.wake();
+        let inbox = self.inbox(core);
+        inbox.poked.store(true, Ordering::SeqCst);
+        inbox.waker.wake();
     }
 
     /// Takes all messages that were sent to this core before the call.
     pub(super) fn take(&self, mut visit: impl FnMut(CoreId, M)) {
-        let post = self.post(self.core);
-        post.poked.store(false, Ordering::SeqCst);
+        let inbox = self.inbox(self.core);
+        inbox.poked.store(false, Ordering::SeqCst);
         let mut forwarded_bytes = 0;
         // Do not loop until the queue is empty: other cores may send faster than this one receives.
-        for _ in 0..post.queue.len() {
-            let Ok(parcel) = post.queue.pop() else { break };
-            forwarded_bytes += parcel.forwarded_bytes;
-            parcel.messages.into_iter().for_each(|message| visit(parcel.from, message));
+        for _ in 0..inbox.queue.len() {
+            let Ok(batch) = inbox.queue.pop() else { break };
+            forwarded_bytes += batch.forwarded_bytes;
+            batch.messages.into_iter().for_each(|message| visit(batch.from, message));
         }
         if forwarded_bytes > 0 {
             let before = self.forwarded_bytes.fetch_sub(forwarded_bytes, Ordering::SeqCst);
             if before >= self.forwarded_bytes_max {
-                (0..self.posts.len()).for_each(|core| self.poke(CoreId(core as u16)));
+                (0..self.inboxes.len()).for_each(|core| self.poke(CoreId(core as u16)));
             }
         }
     }
@@ -146,17 +146,17 @@ impl<M> Mesh<M> {
 
     /// Ready if this core has messages or was poked. Otherwise registers `waker`.
     pub(super) fn poll_arrived(&self, waker: &Waker) -> Poll<()> {
-        let post = self.post(self.core);
-        if post.has_work() {
+        let inbox = self.inbox(self.core);
+        if inbox.has_work() {
             return Poll::Ready(());
         }
-        post.waker.register(waker);
+        inbox.waker.register(waker);
         // Check again: a message that arrived before the registration did not wake this waker.
-        if post.has_work() { Poll::Ready(()) } else { Poll::Pending }
+        if inbox.has_work() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    fn post(&self, core: CoreId) -> &Inbox<M> {
-        &self.posts[usize::from(core.0)]
+    fn inbox(&self, core: CoreId) -> &Inbox<M> {
+        &self.inboxes[usize::from(core.0)]
     }
 }
 
@@ -168,7 +168,7 @@ impl<M> Inbox<M> {
 
 impl<M> CoreWaker<M> {
     /// Makes every core run a turn.
-    pub(super) fn ring(&self) {
+    pub(super) fn wake_all(&self) {
         (0..self.0.len()).for_each(|core| self.wake(core));
     }
 

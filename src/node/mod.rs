@@ -166,8 +166,8 @@ fn run_member(config: Config) -> Result<(), Failure> {
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
     let meshes = Mesh::new(config.cores, plan.peers as usize, CoreMessage::peer_bytes);
-    let bell = || meshes[0].bell();
-    reserve_thread.start(ring(bell())).map_err(system("start the disk reserve thread"))?;
+    let waker = || meshes[0].core_waker();
+    reserve_thread.start(wake_cores(waker())).map_err(system("start the disk reserve thread"))?;
     let lanes = data_dir.identity().lanes;
     let timeouts = crate::timeouts(&config);
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls), timeouts);
@@ -175,7 +175,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     order.usage().set_quota(config.quota_bytes);
     let uploads = checkpoints.sender(Arc::clone(&order));
     let governor = Governor::new(&checkpoints.settings().cache, &config);
-    let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
+    let background = start_background(checkpoints, &reserve, peers, &events, waker())?;
     let identity = data_dir.identity();
     let (source, requests) =
         standby::startup::start(&config, identity, &peer_tls, &plan, reseeder(&events))?;
@@ -188,7 +188,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
         memory: governor.gauge(),
         backups: Backups::new(background.latest(), plan.backups),
         latest: background.latest(),
-        shutdown: Shutdown::new(config.cores, ring(bell())),
+        shutdown: Shutdown::new(config.cores, wake_cores(waker())),
         barrier: Arc::new(Barrier::new(config.cores)),
         metrics: (0..config.cores).map(|_| Arc::default()).collect(),
         identity: identity.clone(),
@@ -205,9 +205,9 @@ fn run_member(config: Config) -> Result<(), Failure> {
         config,
     });
 
-    let links = start_links(&shared, uploads, peer_listeners, &peer_tls, bell())?;
+    let links = start_links(&shared, uploads, peer_listeners, &peer_tls, waker())?;
     let (clients, incoming) = Clients::start(&shared, probes, tls)?;
-    start_governor(governor, &shared, &incoming, bell())?;
+    start_governor(governor, &shared, &incoming, waker())?;
     let connections = meshes.into_iter().zip(links).zip(incoming).zip(io.cores);
     has_started.store(true, SeqCst);
     start_cores(&shared, logs, connections, background, requests, reserve, events)?;
@@ -290,22 +290,22 @@ fn has_initial_corrupt_check(config: &Config, members: &Members) -> bool {
     config.features.has(INITIAL_CORRUPT_CHECK) && members.others().next().is_some()
 }
 
-fn ring(bell: CoreWaker<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
-    move || bell.ring()
+fn wake_cores(waker: CoreWaker<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
+    move || waker.wake_all()
 }
 
 fn start_governor(
     governor: Governor,
     shared: &Shared,
     incoming: &[Incoming],
-    bell: CoreWaker<CoreMessage>,
+    waker: CoreWaker<CoreMessage>,
 ) -> Result<(), Failure> {
     let consumers = Consumers {
         order: Arc::clone(&shared.order),
         clients: incoming.iter().map(Incoming::client_memory).collect(),
         connections: incoming[0].connections_budget(),
     };
-    let started = governor.start(consumers, move || bell.wake(0));
+    let started = governor.start(consumers, move || waker.wake(0));
     started.map_err(system("start the memory governor"))
 }
 
@@ -314,11 +314,11 @@ fn start_background(
     reserve: &DiskReserve,
     peers: cored_peer::CheckpointClient,
     events: &Sender<Event>,
-    bell: CoreWaker<CoreMessage>,
+    waker: CoreWaker<CoreMessage>,
 ) -> Result<Background, Failure> {
     let events = events.clone();
     let replaced = move || drop(events.send(Event::Replaced));
-    Background::start(checkpoints, reserve.clone(), peers, replaced, ring(bell))
+    Background::start(checkpoints, reserve.clone(), peers, replaced, wake_cores(waker))
         .map_err(system("start the checkpoint thread"))
 }
 
@@ -327,12 +327,12 @@ fn start_links(
     uploads: CheckpointSender,
     listeners: Vec<cored_peer::Listener>,
     tls: &Arc<Tls>,
-    bell: CoreWaker<CoreMessage>,
+    waker: CoreWaker<CoreMessage>,
 ) -> Result<Vec<LinksSetup>, Failure> {
     let clock = shared.clock;
-    let ring = ring(bell);
+    let wake = wake_cores(waker);
     let outgoing =
-        Box::new(move |mut peer, release| uploads.serve(&mut peer, release, clock, &ring));
+        Box::new(move |mut peer, release| uploads.serve(&mut peer, release, clock, &wake));
     cored_peer::start(
         &shared.members,
         cored_peer::Layout { cores: shared.config.cores, lanes: shared.identity.lanes },

@@ -15,12 +15,12 @@ pub(super) struct Shutdown {
     fronts_closed: Box<[AtomicBool]>,
     drained: Box<[AtomicBool]>,
     /// Wakes all cores when a new stage starts.
-    ring: Box<dyn Fn() + Send + Sync>,
+    wake_cores: Box<dyn Fn() + Send + Sync>,
 }
 
 impl Shutdown {
-    /// `ring` must make every core run a turn.
-    pub(super) fn new(cores: u16, ring: impl Fn() + Send + Sync + 'static) -> Arc<Shutdown> {
+    /// `wake_cores` must make every core run a turn.
+    pub(super) fn new(cores: u16, wake_cores: impl Fn() + Send + Sync + 'static) -> Arc<Shutdown> {
         let flags = || (0..cores).map(|_| AtomicBool::new(false)).collect();
         Arc::new(Shutdown {
             requested: AtomicBool::new(false),
@@ -28,13 +28,13 @@ impl Shutdown {
             fails_in_flight: AtomicBool::new(false),
             fronts_closed: flags(),
             drained: flags(),
-            ring: Box::new(ring),
+            wake_cores: Box::new(wake_cores),
         })
     }
 
     pub(super) fn request(&self) {
         self.requested.store(true, SeqCst);
-        (self.ring)();
+        (self.wake_cores)();
     }
 
     /// Fails in-flight requests instead of finishing them. Their error says that the outcome is
@@ -79,7 +79,7 @@ impl Shutdown {
 
     fn pass(&self, stage: &[AtomicBool], core: usize) {
         if !stage[core].swap(true, SeqCst) && stage.iter().all(|passed| passed.load(SeqCst)) {
-            (self.ring)();
+            (self.wake_cores)();
         }
     }
 }

@@ -136,10 +136,10 @@ impl<D: Disk> DriveLoop<D> {
     fn new(parts: Parts<D>) -> DriveLoop<D> {
         let writes = LogWrites::new(&parts.log.stats(), parts.disk);
         let log_event = parts.log.wake_fd().map(EventFd::new);
-        let bell = parts.mesh.bell();
+        let waker = parts.mesh.core_waker();
         let core = parts.core;
         DriveLoop {
-            readers: Readers::new(move || bell.wake(core)),
+            readers: Readers::new(move || waker.wake(core)),
             effects: Effects::default(),
             backlog: Backlog::default(),
             writes,

@@ -160,9 +160,9 @@ impl DiskReserve {
 }
 
 impl ReserveThread {
-    /// Creates the reserves, whose directories must exist, and spawns the thread. It calls `ring`
+    /// Creates the reserves, whose directories must exist, and spawns the thread. It calls `wake_cores`
     /// when the cores should call [`LogReserve::turn`].
-    pub fn start(self, ring: impl Fn() + Send + 'static) -> io::Result<()> {
+    pub fn start(self, wake_cores: impl Fn() + Send + 'static) -> io::Result<()> {
         let ReserveThread { state, full } = self;
         if !state.is_full.load(SeqCst) {
             state.make();
@@ -190,7 +190,7 @@ impl ReserveThread {
                     }
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
-                ring();
+                wake_cores();
             }
         };
         thread::Builder::new().name("reserve".to_owned()).spawn(manage).map(drop)

@@ -146,10 +146,10 @@ fn the_thread_recreates_the_reserve_after_any_release() {
     let directory = directory();
     let (reserve, reserve_thread) = DiskReserve::open(directory.path(), directory.path(), 1, 0);
     let (rung, rings) = mpsc::channel();
-    let ring = move || {
+    let wake_cores = move || {
         let _ = rung.send(());
     };
-    reserve_thread.start(ring).expect("a thread");
+    reserve_thread.start(wake_cores).expect("a thread");
     let path = directory.path().join(RESERVE);
     let wait_for_one = || {
         while !path.exists() {

@@ -127,8 +127,8 @@ fn run_member<F: Future<Output = ()> + 'static>(
 ) -> Vec<Result<(), cored_wal::Error>> {
     let cores = u16::try_from(links_setups.len()).expect("a few");
     let meshes = Mesh::new(cores, usize::MAX, CoreMessage::peer_bytes);
-    let bell = meshes[0].bell();
-    let shutdown = Shutdown::new(cores, move || bell.ring());
+    let waker = meshes[0].core_waker();
+    let shutdown = Shutdown::new(cores, move || waker.wake_all());
     let barrier = Arc::new(Barrier::new(cores));
     let order = Arc::new(Order::new(lanes, cores, Position::START));
     let clock = Clock::start();

@@ -38,14 +38,14 @@ impl Checkpoints {
 }
 
 impl CheckpointSender {
-    /// Reads a request from a peer that runs `release`, and sends the response. Blocks. `ring`
+    /// Reads a request from a peer that runs `release`, and sends the response. Blocks. `wake_cores`
     /// wakes the core that schedules checkpoints.
     pub fn serve(
         &self,
         peer: &mut (impl Read + Write),
         release: Release,
         clock: Clock,
-        ring: impl Fn(),
+        wake_cores: impl Fn(),
     ) -> io::Result<()> {
         let mut upload = self.upload(Request::read(peer)?, release, clock.now_ms());
         loop {
@@ -53,7 +53,7 @@ impl CheckpointSender {
             let now_ms = clock.now_ms();
             match upload.step(now_ms)? {
                 UploadStep::Wait { until_ms } => {
-                    ring();
+                    wake_cores();
                     self.latest.wait_for_build(builds, Duration::from_millis(until_ms - now_ms));
                 }
                 UploadStep::Send(bytes) => peer.write_all(&bytes)?,
