@@ -131,10 +131,14 @@ impl Rows {
         let mut keys = 0;
         let mut rows = 0;
         let mut rows_bytes = 0;
-        // With a filter, `more` is known only after finding one row beyond `limit`.
-        while rest.keys.is_some()
-            && (count.is_none() || needs_length && (rows < limit || is_filtered && rows == limit))
-        {
+        let needs_count = count.is_none();
+        while rest.keys.is_some() {
+            // With a filter, `more` is known only after finding one row beyond `limit`.
+            let has_enough_rows = if is_filtered { rows > limit } else { rows >= limit };
+            let needs_rows = needs_length && !has_enough_rows;
+            if !needs_count && !needs_rows {
+                break;
+            }
             let sliced = self.reader.slice(&mut rest.keys, rest.rows, SliceOutput::Length).await?;
             keys += sliced.keys;
             rows += sliced.rows;

@@ -41,6 +41,15 @@ pub(crate) enum Step {
     Done(Response),
 }
 
+/// How much a request can add to the store.
+fn growth_bytes(request: &Request) -> u64 {
+    match request {
+        Request::Put(put) => cost::put(put),
+        Request::Txn(txn) => cost::txn(txn),
+        _ => 0,
+    }
+}
+
 impl Api {
     /// Checks a Put, Range, DeleteRange or Txn in etcd's order, and submits it to the engine. Its
     /// reply goes to [`Api::finish_kv`]. `retry` is set once a write has exceeded an allowance.
@@ -55,19 +64,12 @@ impl Api {
         decoded: &mut Option<Charge>,
     ) -> Result<Step, Status> {
         let who = &call.who;
-        let mut operations = 0;
-        if call.method == Method::Txn {
-            operations = validate::encoded_txn(message, self.settings.max_txn_ops)?;
-            if retry.is_none() {
-                *decoded = call.memory.hold_request(operations * OPERATION_BYTES)?;
-            }
+        let operations = self.count_operations(call, message)?;
+        if call.method == Method::Txn && retry.is_none() {
+            *decoded = call.memory.hold_request(operations * OPERATION_BYTES)?;
         }
         let request = decode_kv(call.method, message)?;
-        let growth_bytes = match &request {
-            Request::Put(put) => cost::put(put),
-            Request::Txn(txn) => cost::txn(txn),
-            _ => 0,
-        };
+        let growth_bytes = growth_bytes(&request);
         if !self.has_space(growth_bytes) {
             return Err(Box::pin(self.out_of_space(who, &request, message.len())).await);
         }
@@ -77,33 +79,14 @@ impl Api {
             Box::pin(self.permit_latest(who, |auth, by| auth.check_txn(by, txn))).await?;
         }
         self.validate_kv(who, &request, message.len())?;
-        let (bytes, allowance) = match &request {
-            Request::Range(range) => (ReadLimits::of(range).bytes, Allowance::NONE),
-            Request::Txn(txn) if is_pinned_read(txn) => {
-                let bytes = cost::txn_response(txn).max(ReadLimits::RANGE.bytes);
-                let held = call.memory.reserve_for(cost::is_serializable(txn), bytes).await;
-                let permit = self.permit_latest(who, |auth, by| auth.check_txn(by, txn)).await?;
-                return Box::pin(self.read_txn(permit, txn, held)).await.map(Step::Done);
-            }
-            write => {
-                let allowance =
-                    retry.unwrap_or_else(|| self.first_allowance(call, write, message.len()));
-                (attempts::reservation_bytes(write, message.len(), allowance), allowance)
-            }
-        };
-        let is_local = matches!(&request, Request::Range(range) if range.serializable);
-        let mut held = call.memory.reserve_for(is_local, bytes).await;
-        held.allowance = allowance;
-        let permit = match &request {
-            // Without authentication everything is permitted, so the keys need no walk.
-            _ if matches!(who, Credential::Anonymous) && self.queue.is_auth_disabled() => {
-                self.queue.auth()?.permit()
-            }
-            Request::Range(range) => {
-                self.permit_latest(who, |auth, by| auth.check_range(by, range)).await?
-            }
-            write => self.permit_write(who, write).await?,
-        };
+        if let Request::Txn(txn) = &request
+            && is_pinned_read(txn)
+        {
+            return Box::pin(self.serve_pinned_read(call, txn)).await.map(Step::Done);
+        }
+        let held = self.reserve_kv(call, &request, message.len(), retry).await;
+        let permit = self.authorize_kv(who, &request).await?;
+        let allowance = held.allowance;
         if growth_bytes > 0 && self.limit_of(who, Kind::WriteBytes).is_some() {
             let limited = self.call_limited(who, permit, request, held, retry.is_some());
             let replied = Box::pin(limited).await?;
@@ -112,6 +95,61 @@ impl Api {
         }
         let ticket = held.enter(|| request.work(allowance)).await;
         Ok(Step::Submitted(self.queue.submit(permit, request, held, ticket)?))
+    }
+
+    /// The number of operations in a transaction, before it is decoded. 0 for other requests.
+    #[inline]
+    fn count_operations(&self, call: &Call, message: &Bytes) -> Result<usize, Status> {
+        if call.method != Method::Txn {
+            return Ok(0);
+        }
+        validate::encoded_txn(message, self.settings.max_txn_ops)
+    }
+
+    async fn serve_pinned_read(
+        &self,
+        call: &Call,
+        txn: &pb::TxnRequest,
+    ) -> Result<Response, Status> {
+        let bytes = cost::txn_response(txn).max(ReadLimits::RANGE.bytes);
+        let held = call.memory.reserve_for(cost::is_serializable(txn), bytes).await;
+        let permit = self.permit_latest(&call.who, |auth, by| auth.check_txn(by, txn)).await?;
+        self.read_txn(permit, txn, held).await
+    }
+
+    /// Waits for the memory of one attempt, and sets that attempt's allowance.
+    async fn reserve_kv(
+        &self,
+        call: &Call,
+        request: &Request,
+        len_bytes: usize,
+        retry: Option<Allowance>,
+    ) -> Reservation {
+        let (bytes, allowance) = match request {
+            Request::Range(range) => (ReadLimits::of(range).bytes, Allowance::NONE),
+            write => {
+                let allowance =
+                    retry.unwrap_or_else(|| self.first_allowance(call, write, len_bytes));
+                (attempts::reservation_bytes(write, len_bytes, allowance), allowance)
+            }
+        };
+        let is_local = matches!(request, Request::Range(range) if range.serializable);
+        let mut held = call.memory.reserve_for(is_local, bytes).await;
+        held.allowance = allowance;
+        held
+    }
+
+    async fn authorize_kv(&self, who: &Credential, request: &Request) -> Result<Permit, Status> {
+        // Without authentication everything is permitted, so the keys need no walk.
+        if matches!(who, Credential::Anonymous) && self.queue.is_auth_disabled() {
+            return Ok(self.queue.auth()?.permit());
+        }
+        match request {
+            Request::Range(range) => {
+                self.permit_latest(who, |auth, by| auth.check_range(by, range)).await
+            }
+            write => self.permit_write(who, write).await,
+        }
     }
 
     /// The checks that need no state. `len_bytes` is the size of the encoded request.
