@@ -200,33 +200,19 @@ impl<L: LogDirectory> Startup<'_, L> {
     ) -> Result<LogRead<L::Disk>, Error> {
         let own = (id - generation.start..self.identity.lanes).step_by(generation.len());
         let empty = |lane| (lane, RecoveredLane::new(self.state.cut(lane)));
-        let mut lanes: Vec<_> = own.map(LaneId).map(empty).collect();
-        let mut retained = SegmentRetention::default();
-        let mut add = |Record { lane, kind, segment, payload, .. }: Record<'_>| {
-            let found = lanes.iter_mut().find(|(own, ..)| own.0 == lane);
-            let (_, past) = found.ok_or(Error::Lane { log: id, lane })?;
-            let corrupt = |source| Error::from(RecoverError::Lane { lane, source });
-            let record = LogRecord::decode(kind, payload).map_err(corrupt)?;
-            let index = record.entry_index();
-            if let Some(index) = index {
-                retained.append(segment, LaneId(lane), index, 0);
-            }
-            let is_replayed = index > Some(past.cut().index);
-            let fits =
-                memory.add(if is_replayed { mvcc::version_bytes(&record.body) as u64 } else { 0 });
-            if fits { past.add(&record).map_err(corrupt) } else { Ok(()) }
-        };
+        let lanes = own.map(LaneId).map(empty).collect();
+        let mut replay = LogReplay { id, lanes, retained: SegmentRetention::default(), memory };
         let mut added = Ok(());
         let opened = self.directory.disk(id).and_then(|disk| {
             Log::open(disk, self.options(id), |record| {
                 if added.is_ok() {
-                    added = add(record);
+                    added = replay.add(record);
                 }
             })
         });
         let (log, summary) = opened.map_err(|source| Error::Log { log: id, source })?;
         added?;
-        Ok(LogRead { log: CoreLog::new(log, retained), summary, lanes })
+        Ok(LogRead { log: CoreLog::new(log, replay.retained), summary, lanes: replay.lanes })
     }
 
     /// Calls `job` for each log. Returns the results, or the first failure.
@@ -253,6 +239,36 @@ impl<L: LogDirectory> Startup<'_, L> {
 
     fn options(&self, log: u16) -> Options {
         Options { log, owner: self.identity.owner(), ..self.options.clone() }
+    }
+}
+
+/// What has been read from one log so far.
+struct LogReplay<'a> {
+    id: u16,
+    lanes: Vec<(LaneId, RecoveredLane)>,
+    retained: SegmentRetention,
+    memory: &'a VersionsMemory,
+}
+
+impl LogReplay<'_> {
+    fn add(
+        &mut self,
+        Record { lane, kind, segment, payload, .. }: Record<'_>,
+    ) -> Result<(), Error> {
+        let found = self.lanes.iter_mut().find(|(own, ..)| own.0 == lane);
+        let (_, past) = found.ok_or(Error::Lane { log: self.id, lane })?;
+        let corrupt = |source| Error::from(RecoverError::Lane { lane, source });
+        let record = LogRecord::decode(kind, payload).map_err(corrupt)?;
+        let index = record.entry_index();
+        if let Some(index) = index {
+            self.retained.append(segment, LaneId(lane), index, 0);
+        }
+        let is_replayed = index > Some(past.cut().index);
+        let bytes = if is_replayed { mvcc::version_bytes(&record.body) as u64 } else { 0 };
+        if self.memory.add(bytes) {
+            past.add(&record).map_err(corrupt)?;
+        }
+        Ok(())
     }
 }
 
