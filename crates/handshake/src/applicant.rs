@@ -62,6 +62,7 @@ impl Applicant {
             |it: &&pb::Member| configuration.directory_ids.get(&it.id) == Some(&directory_id);
         if let Some(own) = configuration.members.iter().find(is_own) {
             let members = Members { cluster_id, own_id: own.id, directory_id, configuration };
+            assert!(members.own().is_some(), "admitted to a membership that lacks it");
             self.admission = Some((members, lanes));
         }
         let mut application = Vec::new();

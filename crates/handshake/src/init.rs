@@ -140,11 +140,11 @@ impl Applicant {
     fn place_in(&self, founder: &ClusterInfo) -> Option<Members> {
         let theirs = &founder.configuration.members;
         let mut members = self.first.configuration.members.clone();
-        let mut own_id = 0;
+        let mut own_id = None;
         for member in &mut members {
             let id = theirs.iter().find(|it| it.peer_ur_ls == member.peer_ur_ls)?.id;
             if member.id == self.first.own_id {
-                own_id = id;
+                own_id = Some(id);
             }
             member.id = id;
         }
@@ -154,7 +154,7 @@ impl Applicant {
         members.sort_by_key(|member| member.id);
         Some(Members {
             cluster_id: founder.cluster_id,
-            own_id,
+            own_id: own_id.expect("it is listed itself"),
             directory_id: self.first.directory_id,
             configuration: Configuration { members, ..Configuration::default() },
         })

@@ -208,8 +208,13 @@ impl Pool {
         if Rc::strong_count(&held) != 2 {
             return;
         }
+        assert_eq!(held.own.get(), 0, "an owner without accounts holds something");
         drop(held);
-        self.totals.owners.borrow_mut().remove(&id);
+        let mut own_owners = self.totals.owners.borrow_mut();
+        own_owners.remove(&id);
+        if own_owners.is_empty() {
+            assert_eq!(self.totals.held.own.get(), 0, "a pool without accounts holds something");
+        }
         let mut owners = lock(&self.totals.budget.0.owners);
         if owners.get(&id).is_some_and(|published| published.strong_count() == 0) {
             owners.remove(&id);

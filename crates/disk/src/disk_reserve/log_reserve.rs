@@ -58,6 +58,7 @@ impl LogReserve {
         // Load this before `short`. If the reserves are released between the two loads, the next
         // turn still sees the generation change and retries.
         let space_generation = state.space_generation.load(SeqCst);
+        assert!(space_generation >= self.space_generation, "the generation has gone back");
         if self.keeps_spares == state.short.load(SeqCst) {
             self.keeps_spares = !self.keeps_spares;
             log.keep_spares(self.keeps_spares)?;
@@ -93,6 +94,7 @@ impl LogReserve {
         let before = std::mem::replace(&mut self.new_recovery_bytes, bytes);
         let added_bytes = bytes.wrapping_sub(before);
         let all_bytes = self.reserve.state.new_recovery_bytes.fetch_add(added_bytes, SeqCst);
+        assert!(all_bytes >= before, "the sum lacks what this core has reported");
         // The reserve covers the first keys, so a light load does not wake the thread.
         if bytes > before && all_bytes + added_bytes > RESERVE_BYTES_MIN / 2 {
             self.reserve.wake();
