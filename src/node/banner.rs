@@ -23,6 +23,13 @@ pub(super) fn text(config: &Config, io: IoMethods) -> String {
         format!("cored {VERSION}, a key-value store that speaks the etcd {ETCD_VERSION} API\n\n");
     let mut line = |name: &str, value: &str| writeln!(text, "  {name:<9} {value}").expect("memory");
     line("clients", &urls.join(", "));
+    let http_urls = match &config.listen_client_http_urls[..] {
+        [] => &config.listen_client_urls[..],
+        urls => urls,
+    };
+    if let Some(url) = http_urls.iter().find(|url| !url.is_local()) {
+        line("web UI", &url.to_string());
+    }
     let reserve = match reserve {
         0 => String::new(),
         bytes => format!(", and {} kept free for a full disk", size(bytes)),

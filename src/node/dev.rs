@@ -249,6 +249,7 @@ fn greeting(members: &[Member], path: &Path, is_persistent: bool) -> String {
     let endpoints = members.iter().map(|member| format!("localhost:{}", member.client));
     let endpoints = endpoints.collect::<Vec<_>>().join(",");
     text += &format!("  export ETCDCTL_ENDPOINTS={endpoints}\n\n");
+    text += "  Each member's URL shows the web UI in a browser.\n\n";
     text + "ready to serve client requests; killed members are restarted, Ctrl-C stops all\n"
 }
 

@@ -189,7 +189,7 @@ fn span(fields: &Value) -> String {
     let end = bytes(&fields["range_end"]);
     match &end[..] {
         [] => go::quoted(&key),
-        [0] if key == [0] => "all keys".to_owned(),
+        [0] if key == [0] => "range over all keys".to_owned(),
         end if kv::prefix(key.clone().into()).1 == end => format!("{}*", go::quoted(&key)),
         end => format!("{} … {}", go::quoted(&key), go::quoted(end)),
     }
@@ -236,7 +236,10 @@ mod tests {
         let rates = rates(&pages, "ranges", 4);
         let line = |rate: &Value| format!("{} {}", span(rate), number(&rate["reads"]));
         let shown: Vec<String> = rates.iter().map(line).collect();
-        assert_eq!(shown, ["\"a/\"* 12", "\"b\"* 9", "all keys 1", "\"a/b\" … \"a/c/d\" 1"]);
+        assert_eq!(
+            shown,
+            ["\"a/\"* 12", "\"b\"* 9", "range over all keys 1", "\"a/b\" … \"a/c/d\" 1"]
+        );
     }
 
     #[test]
