@@ -80,6 +80,7 @@ const EXECUTORS: &[(&str, &[&str])] = &[
             "crates/ctl/",
             "crates/http2/src/client.rs",
             "crates/net/src/testing/mod.rs",
+            "examples/",
             "loadgen/",
             // The standby's replicator, which is also a client, and the channel to it.
             "src/standby/",

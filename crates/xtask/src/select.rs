@@ -66,6 +66,7 @@ const RULES: &[(&str, &str)] = &[
     ),
     ("tests/clients/", "clients"),
     ("tests/ctl/", "ctl"),
+    ("examples/ tests/examples", "examples"),
     ("tests/s3", "s3"),
     ("tests/seaweed.py", "s3 kubelet"),
     ("tests/kubelet/", "kubelet"),

@@ -51,6 +51,14 @@ const STORAGE_TESTS: Need =
 const ETCD: Need = Need { name: "etcd", steps: &[r#"tests/clients/build "$PWD/target/clients""#] };
 const CLIENT_LIBRARIES: Need =
     Need { name: "client-libraries", steps: &["tests/clients/languages/run"] };
+const EXAMPLES: Need = Need {
+    name: "examples-build",
+    steps: &[
+        "debian protoc protobuf-compiler",
+        "[ -e /usr/include/google/protobuf/descriptor.proto ] || debian '' libprotobuf-dev",
+        "nice -n 19 tests/examples",
+    ],
+};
 const APPLICATIONS: Need =
     Need { name: "applications", steps: &["tests/programs/get target/programs"] };
 /// Compiling it takes minutes, so conda-forge's build is preferred.
@@ -227,6 +235,13 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Foreground,
         needs: &[DEBUG, CLIENT_LIBRARIES],
         steps: &["tests/clients/languages/run target/debug/cored"],
+    },
+    Suite {
+        name: "examples",
+        about: "the programs in examples/",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, EXAMPLES],
+        steps: &["tests/examples target/debug/cored"],
     },
     Suite {
         name: "s3",
