@@ -58,15 +58,15 @@ conda() (
   micromamba create -y -q -p "$directory" -c conda-forge "$@" && echo "$*" > "$directory/installed"
 )
 
-# release_from_git VERSION COMMIT: builds that commit's server as $CACHED/cored-VERSION, unless it is there. Optimizing would take
-# far longer than the tests.
+# release_from_git VERSION COMMIT: puts that commit's binaries and chart into $CACHED/release-VERSION, unless they are there.
+# Optimizing would take far longer than the tests.
 release_from_git() (
-  [ ! -x "$CACHED/cored-$1" ] || exit 0
+  [ ! -d "$CACHED/release-$1" ] || exit 0
   git cat-file -e "$2" 2> /dev/null || git fetch --depth 1 origin "$2"
   sources=$(mktemp -d "$CACHED/sources.XXXXXX")
   trap 'rm -rf "$sources"' EXIT
   git archive "$2" | tar -x -C "$sources"
   cd "$sources"
-  CARGO_PROFILE_DEV_OPT_LEVEL=0 nice -n 19 cargo build --locked --bin cored --target-dir target
-  mv target/debug/cored "$CACHED/cored-$1"
+  CARGO_PROFILE_DEV_OPT_LEVEL=0 nice -n 19 cargo build --locked --target-dir target
+  mkdir built && cp -rL target/debug/cored{,ctl} deploy/chart built && mv -T built "$CACHED/release-$1"
 )

@@ -27,7 +27,7 @@ fn archive(directory: &Path, port: u16, text: &str) -> Process {
 }
 
 /// Restores a point in time, waiting until the archive contains it.
-fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
+pub fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
     let place = ServerSetup::new();
     let peer = format!("http://127.0.0.1:{}", place.peer);
     wait_for("the archive has the revision", || {
@@ -56,18 +56,18 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp").success());
 }
 
-fn verify(archive: &Path) -> Result<String, String> {
+pub fn verify(archive: &Path) -> Result<String, String> {
     common::ctl::output(coredctl().args(["archive", "verify"]).arg(archive))
 }
 
 /// The granted TTL of a lease, or 0 if it does not exist.
-fn ttl(server: &Server, id: i64) -> i64 {
+pub fn ttl(server: &Server, id: i64) -> i64 {
     let (_, lease) = server.call("/v3/lease/timetolive", &json!({ "ID": id }));
     lease["grantedTTL"].as_str().map_or(0, |ttl| ttl.parse().expect("a number"))
 }
 
 /// The latest revision and its HashKV.
-fn hash(server: &Server) -> (i64, u32) {
+pub fn hash(server: &Server) -> (i64, u32) {
     let request = pb::HashKvRequest::default();
     let response: pb::HashKvResponse =
         grpc::unary(server.place.client, "/etcdserverpb.Maintenance/HashKV", &request)

@@ -3,12 +3,15 @@
 //! its commit, and passes it as `CORED_PREVIOUS`.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
+use crate::archive::{hash, restore, ttl, verify};
+use crate::common::certificates::Authority;
 use crate::common::cluster::{AUTO_MEMBERSHIP, Cluster};
 use crate::common::wait::wait_until;
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
-use crate::common::{Http, Process, READY, TIMEOUT, binary, ctl};
+use crate::common::{Http, Process, READY, Server, ServerSetup, TIMEOUT, binary, ctl};
 use serde_json::{Value, json};
 
 fn previous_release() -> PathBuf {
@@ -98,7 +101,19 @@ fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
 #[ignore = "it needs another build"]
 fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     let (old, next) = (previous_release(), binary());
-    let mut cluster = start(&old);
+    let directory = crate::common::directory();
+    let authority = Authority::new(directory.path(), "authority");
+    let mut cluster = Cluster::start_three(&old, "https", |at| {
+        let pair = authority.issue(&format!("m{at}"));
+        vec![
+            format!("--peer-cert-file={}", pair.cert_file.display()),
+            format!("--peer-key-file={}", pair.key_file.display()),
+            format!("--peer-trusted-ca-file={}", authority.file.display()),
+            "--peer-client-cert-auth".to_owned(),
+        ]
+    });
+    wait_for_version(&cluster, "0.5");
+    write_large_values(&cluster, 0);
     (0..3).for_each(|at| grant(&cluster, at));
     // The `Workload` clients verify what they read and must see no errors. The `Writers` measure
     // the longest gap between writes.
@@ -324,4 +339,37 @@ fn an_archive_learns_the_incarnation_of_an_upgraded_source() {
     assert_eq!(cluster.call(0, "/v3/kv/compaction", &json!({ "revision": end + 2 })).0, 200);
     let (status, output) = archive(&cluster).end();
     assert!(!status.success() && output.contains("belongs to another cluster"), "{output}");
+}
+
+#[test]
+#[ignore = "it needs another build"]
+fn an_archive_of_the_previous_release_is_restored_and_continued() {
+    let place = ServerSetup { binary: previous_release(), ..ServerSetup::new() };
+    let source = Server::start_in(place, |_| ());
+    source.put("in the snapshot", "1");
+    let directory = crate::common::directory();
+    let mut points = Vec::new();
+    for (lease, coredctl) in
+        [(1, previous_release().with_file_name("coredctl")), (2, ctl::binary())]
+    {
+        let mut command = Command::new(coredctl);
+        command.env_clear().arg(format!("--endpoints=127.0.0.1:{}", source.port()));
+        let archiver = Process::spawn(command.arg("archive").arg(directory.path()));
+        if points.is_empty() {
+            assert!(archiver.output.wait_for("Snapshot saved", 0), "{}", archiver.output.text());
+        }
+        assert_eq!(source.call("/v3/lease/grant", &json!({ "ID": lease, "TTL": 900 })).0, 200);
+        assert_eq!(source.call("/v3/kv/put", &json!({ "key": "aw==", "lease": lease })).0, 200);
+        points.push((lease, hash(&source)));
+        for (lease, point) in points.iter().rev() {
+            let flags = ["--keep-revision", &format!("--revision={}", point.0)];
+            // The previous release records a lease some time after its key.
+            wait_until("the lease is restored", || {
+                let restored = restore(directory.path(), &flags).expect("it restores");
+                assert_eq!(hash(&restored), *point);
+                ttl(&restored, *lease) == 900
+            });
+        }
+    }
+    verify(directory.path()).expect("it is intact");
 }

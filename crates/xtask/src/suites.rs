@@ -184,7 +184,7 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Foreground,
         needs: &[DEBUG, PREVIOUS_RELEASE],
         steps: &[
-            "CORED_PREVIOUS=$CACHED/cored-0.5.0 tests --test integration upgrade:: -- --ignored --nocapture",
+            "CORED_PREVIOUS=$CACHED/release-0.5.0/cored tests --test integration upgrade:: -- --ignored --nocapture",
         ],
     },
     Suite {
@@ -347,8 +347,9 @@ pub const SUITES: &[Suite] = &[
         name: "kubelet",
         about: "the Helm chart on a real Kubernetes node: repairs, resizes, updates and a restore",
         mode: Mode::Alone,
-        needs: &[ROOT, IP, RELEASE, API_SERVER, HELM, NODE, S3],
+        needs: &[ROOT, IP, RELEASE, PREVIOUS_RELEASE, API_SERVER, HELM, NODE, S3],
         steps: &["for tool in kubernetes helm node s3; do PATH=$CACHED/$tool/bin:$PATH; done
+            export PREVIOUS=$CACHED/release-0.5.0
             DEBIAN=$CACHED/containers tests/kubelet/node target/release tests/kubelet/chart"],
     },
     Suite {
