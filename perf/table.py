@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Generates the README's comparison table from the report of the benchmark cluster.
+"""Generates the README's comparison table from the reports of the benchmarks cluster and capacity.
 
-Usage: perf/table.py            rewrite the table from perf/reports/cluster.md
+Usage: perf/table.py            rewrite the table from perf/reports
        perf/table.py --check    fail if the README's table differs from it
 """
 
@@ -58,6 +58,24 @@ def line(label, pair, unit="", best=min):
     return f"| {label} | {' | '.join(cells)} |"
 
 
+def kubernetes_lines():
+    """The largest run that each server has carried, in the report's first setup."""
+    report = Report(ROOT / "perf/reports/capacity.md")
+    setup = report.find(r"(?m)^## (.* IOPS)")
+    length = report.find(r"for (\d+ compaction intervals of [\d.]+ s)")
+    runs = []
+    for server in "etcd", "cored":
+        nodes = report.find(rf"- {server} carries ([\d,]+) nodes")
+        runs.append(next(row for row in report.rows if row[:2] == [server, nodes]))
+    cells = lambda column, unit="": " | ".join(rounded(value(run[column]), unit) for run in runs)
+    return [
+        f"| **Kubernetes' load**, {setup} ({report.source()}, {length}) | | |",
+        f"| Nodes in this run; either server may carry more | {cells(1)} |",
+        f"| Write latency with those nodes, p99 | {cells(3, 'ms')} |",
+        f"| CPUs in use | {cells(8)} |",
+    ]
+
+
 def table():
     report = Report(ROOT / "perf/reports/cluster.md")
     one = lambda label, scale=1: report.pair("One member", label, scale)
@@ -89,10 +107,12 @@ def table():
         line("Write outage, leader process killed", three("leader killed"), "ms"),
         line("Write outage, leader frozen like a lost machine (1 s client timeout)", three("leader frozen"), "ms"),
         line("Write outage, leader shut down gracefully", three("leader shut down"), "ms"),
+        *kubernetes_lines(),
     ]
     conditions = (
         f"All members and the load generator share {report.machine()} and one disk, and cored uses "
-        f"{report.find(r'with (.*) for sockets')}. Keys are 8 bytes, values are 256 bytes, and "
+        f"{report.find(r'with (.*) for sockets')}. For Kubernetes' load, a cgroup that the servers cannot see limits the disk. "
+        "Otherwise, keys are 8 bytes, values are 256 bytes, and "
         f"both servers compact every {report.find(r'compact every ([0-9]+) s')} s. The load generator is cored's own unless noted, and "
         "sends deadlines as Go's client does. Figures are medians, except for memory; bold marks the clearly better one."
     )
