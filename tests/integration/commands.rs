@@ -157,3 +157,11 @@ fn a_backup_from_several_endpoints_starts_with_the_command_that_its_restore_prin
         ctl::run(&[client], &["get", "a"]).is_ok_and(|text| text.contains("saved"))
     });
 }
+
+#[test]
+fn history_and_space_finish_after_a_compaction_at_the_latest_revision() {
+    let server = Server::start();
+    ok(&server, &format!("compaction {}", server.put("a", "kept")));
+    assert_has(&ok(&server, "history a"), &["kept"]);
+    ok(&server, "space");
+}

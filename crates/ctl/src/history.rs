@@ -166,6 +166,10 @@ impl HistoryReader {
                 return Ok(reader);
             }
             compacted = response.compact_revision;
+            // A watch from a future revision reports no progress until the next write.
+            if compacted >= end {
+                return Ok(HistoryReader { feed, end: 0, compacted, changes: <_>::default() });
+            }
             request.start_revision = compacted + 1;
         }
     }
