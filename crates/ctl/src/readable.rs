@@ -108,8 +108,12 @@ pub fn change(event: &Event) -> String {
 
 /// Formats a line diff with `-` and `+` markers and context.
 pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
-    let old = old.map(readable);
-    let new = new.map(readable);
+    let mut texts = [old, new].map(|value| value.map(readable));
+    // Indenting JSON drops spaces, duplicate fields and the last digits of long numbers.
+    if texts[0] == texts[1] && old != new {
+        texts = [old, new].map(|value| value.map(go::quoted));
+    }
+    let [old, new] = texts;
     let [old, new] =
         [&old, &new].map(|text| text.iter().flat_map(|text| text.split('\n')).collect::<Vec<_>>());
     let deadline = Some(Instant::now() + DIFF_TIMEOUT);
@@ -167,6 +171,7 @@ mod tests {
         assert_eq!(compared(Some(b"a\nb\nc"), Some(b"b\nc\nd")), "- a\n  b\n  c\n+ d\n");
         assert_eq!(compared(None, Some(b"{\"a\":1}")), "+ {\n+   \"a\": 1\n+ }\n");
         assert_eq!(compared(Some(b"a"), None), "- a\n");
+        assert_eq!(compared(Some(b"[1]"), Some(b"[ 1]")), "- \"[1]\"\n+ \"[ 1]\"\n");
     }
 
     #[test]
