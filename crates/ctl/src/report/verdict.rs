@@ -152,6 +152,7 @@ fn silent(members: &[Facts]) -> Vec<String> {
         let Facts { name, endpoint, id, down, responds_to_peers, samples, .. } = member;
         let witness = witnesses.iter().find(|(_, sample)| sample.hears(id));
         found.extend(match down {
+            _ if endpoint.is_empty() && down.is_some() && has_leader => Some(format!("{name} was added, but has not started yet.")),
             // Without a leader it may serve no call, and its conditions say why.
             None | Some(Down::Silent { .. }) if samples.is_some() => None,
             None => Some(format!("{name} has no metrics at {endpoint}, so little is known about it.")),
@@ -160,6 +161,9 @@ fn silent(members: &[Facts]) -> Vec<String> {
                     format!("It is running, because {other} hears it. Check its client URL and the firewall.")
                 } else if *responds_to_peers {
                     "It is running, because its peer port responds. Check its client URL and the firewall.".to_owned()
+                } else if has_leader && name == endpoint {
+                    // The membership could not be read, so its name is unknown.
+                    "Check its process and its network.".to_owned()
                 } else if has_leader {
                     format!("Check its process and its network. If it is lost: `coredctl member replace {name}`.")
                 } else {
@@ -168,7 +172,7 @@ fn silent(members: &[Facts]) -> Vec<String> {
                 };
                 Some(format!("{name} is not responding at {endpoint}: {why}. {advice}"))
             }
-            Some(down) => Some(format!("{name} at {endpoint} {down}. Check the flags of this command.")),
+            Some(down) => Some(format!("{name} at {endpoint} {down}. Check --user and the TLS flags.")),
         });
     }
     if !witnesses.is_empty() && lost * 2 >= members.len() {
