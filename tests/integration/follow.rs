@@ -385,7 +385,8 @@ fn has_no_permissions_without_a_token(member: &Server) {
     assert_eq!(status("PUT", "/v3/kv/raw/secret"), 400);
     assert_eq!(status("POST", "/v3/standby/status"), 400);
     assert_eq!(status("POST", "/v3/standby/takeover"), 400);
-    assert_eq!(status("GET", "/health"), 200);
+    let health = member.http().request("GET", "/health", b"").expect("a response");
+    assert_eq!(health.status, 200, "{}", health.text());
     let create = json!({ "create_request": { "key": b64("secret") } });
     let first = member.http().stream("/v3/watch", &create).and_then(|mut watch| watch.next());
     assert_eq!(first.expect("a stream").expect("a message")["result"]["canceled"], true);
