@@ -119,12 +119,31 @@ impl LaneState {
         self.silent_ticks.retain(|member, _| !voters.excludes(*member));
     }
 
-    /// Tracks the write just appended to this turn's batch of records; see [`Proposals::add`].
+    /// Tracks the write just appended to this turn's batch of records.
     pub fn add_write(&mut self, at: Position, is_applied: bool) {
-        self.proposals.add(&mut self.group, at.before_write(), at, is_applied);
+        self.add_record(at.before_write(), at, is_applied);
+    }
+
+    /// See [`Proposals::add`]. An oversized batch is proposed early. If this member has just lost the
+    /// lane, the batch is kept, and the role change after this turn discards it.
+    pub fn add_record(&mut self, before: Position, at: Position, is_applied: bool) {
+        self.proposals.add(before, at, is_applied);
+        if self.proposals.has_oversized_batch() && self.may_propose() {
+            self.propose();
+        }
+    }
+
+    /// Whether this member leads the lane in the term that it has won. A single voter can lose a lane
+    /// and be elected again within one turn, and its records must not follow the new term's barrier.
+    pub fn may_propose(&self) -> bool {
+        self.group.is_leader() && self.lost().is_none()
     }
 
     pub fn propose(&mut self) {
+        debug_assert!(
+            !self.proposals.has_batch() || self.may_propose(),
+            "a record has left its term"
+        );
         self.proposals.propose(&mut self.group);
     }
 

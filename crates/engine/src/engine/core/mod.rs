@@ -484,9 +484,9 @@ impl Core {
     pub(super) fn log_in(&mut self, lane: LaneId, control: &Control) -> Position {
         let at = self.order.take_control(self.id);
         let release = self.release();
-        let LaneState { proposals, group, .. } = self.lane(lane);
-        redo::encode_control(proposals.batch(), at, control, release);
-        proposals.add(group, at.before_control(), at, true);
+        let state = self.lane(lane);
+        redo::encode_control(state.proposals.batch(), at, control, release);
+        state.add_record(at.before_control(), at, true);
         at
     }
 
@@ -501,7 +501,7 @@ impl Core {
     pub(super) fn log_members(&mut self, configuration: Configuration) {
         let release = self.release();
         let state = &mut self.lanes[0];
-        if state.group.is_leader() {
+        if state.may_propose() {
             state.propose();
             redo::encode(state.proposals.batch(), &Record::Members(configuration), release);
             state.propose();

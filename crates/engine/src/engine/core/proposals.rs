@@ -103,14 +103,12 @@ impl Proposals {
 
     /// Tracks the record just appended to the batch, which has position `at`. `before` is the
     /// preceding position. Unless `is_applied` is set, [`Proposals::applied`] must follow.
-    ///
-    /// An oversized batch is proposed early. If this member has just lost the lane, the batch is
-    /// kept, and the role change after this turn discards it.
-    pub fn add(&mut self, group: &mut Group, before: Position, at: Position, is_applied: bool) {
+    pub fn add(&mut self, before: Position, at: Position, is_applied: bool) {
         self.flights.push_back(InFlight { at, before, index: NO_ENTRY, is_applied });
-        if self.batch.len() > self.limits.batch_bytes && group.is_leader() {
-            self.propose(group);
-        }
+    }
+
+    pub fn has_oversized_batch(&self) -> bool {
+        self.batch.len() > self.limits.batch_bytes
     }
 
     /// Appends one part of a large revision as its own entry. The caller must add all parts in a
@@ -258,25 +256,5 @@ impl Proposals {
     /// Whether every record is committed and every position is finished.
     pub fn is_quiet(&self) -> bool {
         self.flights.is_empty() && self.batch.is_empty() && self.entries.is_empty()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use cored_store::types::LaneId;
-
-    use super::*;
-    use crate::lane::{RecoveredLane, Voters};
-
-    #[test]
-    fn a_lane_that_was_just_lost_keeps_a_large_batch() {
-        let mut group =
-            Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default(), &Limits::SERVER);
-        let mut proposals = Proposals::new(Limits::SMALL);
-        proposals.batch().resize(2 * Limits::SERVER.batch_bytes, 0);
-        proposals.add(&mut group, Position::START, Position::START.next_write(), true);
-        assert!(proposals.has_batch());
-        proposals.leave();
-        assert!(!proposals.has_batch() && proposals.bound().is_none());
     }
 }

@@ -21,6 +21,27 @@ fn a_core_fails_its_requests_before_it_waits_for_the_others() {
 }
 
 #[test]
+fn a_lost_lane_proposes_no_large_batch_even_if_it_is_won_again_in_that_turn() {
+    for campaigns in [false, true] {
+        let mut node = two();
+        node.engines[0].lose(LaneId(0));
+        let core = &mut node.engines[0].core;
+        let at = core.position().next_write();
+        let bytes = 2 * core.limits.batch_bytes;
+        let lane = &mut core.lanes[0];
+        if campaigns {
+            lane.group.campaign();
+        }
+        assert_eq!(lane.group.is_leader(), campaigns);
+        lane.proposals.batch().resize(bytes, 0);
+        lane.add_write(at, true);
+        assert!(lane.proposals.has_batch());
+        lane.give_up();
+        assert!(!lane.proposals.has_batch() && lane.proposals.bound().is_none());
+    }
+}
+
+#[test]
 fn a_reply_that_is_in_flight_at_the_barrier_is_discarded() {
     let mut node = two();
     node.engines[1].lose(LaneId(1));
