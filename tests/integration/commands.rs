@@ -47,6 +47,14 @@ fn a_ttl_grants_a_lease_whose_id_works_everywhere() {
 }
 
 #[test]
+fn a_put_with_a_ttl_survives_a_response_that_the_client_rejects() {
+    let server = Server::start();
+    server.put("a", &"v".repeat(10_000));
+    run(&server, "put a new --ttl 10m --prev-kv --max-recv-bytes 2000").expect_err("too large");
+    assert_has(&ok(&server, "get a"), &["new"]);
+}
+
+#[test]
 fn revert_restores_a_prefix_in_transactions_that_the_server_accepts() {
     let server = Server::start_with(|command| {
         command.args(["--max-txn-ops=50", "--max-request-bytes=30000"]);

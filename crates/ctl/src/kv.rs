@@ -219,7 +219,7 @@ impl Put {
         }
         let response = client.call(&request).await;
         // After any other error the key may have been written, and a revocation would delete it.
-        if ttl_s.is_some() && response.as_ref().is_err_and(Error::is_rejection) {
+        if ttl_s.is_some() && response.as_ref().is_err_and(Error::had_no_effect) {
             // If this fails, the empty lease expires.
             let _ = client.call(&LeaseRevokeRequest { id: request.lease }).await;
         }

@@ -175,7 +175,7 @@ async fn write(client: &Client, plan: &[Undo]) -> Result<i64, Failure> {
                 continue;
             }
             Ok(_) => repeatable("a key has changed since it was shown"),
-            Err(error) if error.is_rejection() => error.into(),
+            Err(error) if error.had_no_effect() || is_too_large(&error) => error.into(),
             Err(error) => {
                 repeatable(&format!("{error}, so the outcome is unknown for {}", keys(batch.len())))
             }

@@ -24,6 +24,7 @@ use cored_api::status::{Code, Status};
 use cored_api::{Call, LargeResponse, Response as Message, http::endpoints};
 use cored_config::go;
 use cored_proto::Method;
+use cored_proto::call::proves_no_effect;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request as Operation;
@@ -52,14 +53,6 @@ const CROSS_SITE: Status =
 const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found");
 const PRECONDITION_FAILED: Status =
     Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
-
-/// The errors of a write that was certainly not applied.
-const REJECTIONS: [Code; 4] = [
-    Code::InvalidArgument,
-    Code::PermissionDenied,
-    Code::ResourceExhausted,
-    Code::FailedPrecondition,
-];
 
 pub(super) async fn respond<C: Service, B: IncomingBody>(
     front: &Front<C>,
@@ -244,7 +237,7 @@ async fn write<C: Service, B: IncomingBody>(
     let response = txn.and_then(|txn| write_response(parts, decode(txn)?, lease));
     // After any other error the key may have been written, and a revocation would delete it.
     if let Err(status) = &response
-        && REJECTIONS.contains(&status.code)
+        && proves_no_effect(status.code as u32)
         && matches!(parameter, Some(("ttl", _)))
     {
         let revoke = async |_| Ok(pb::LeaseRevokeRequest { id: lease }.encode_to_vec().into());

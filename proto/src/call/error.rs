@@ -42,7 +42,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the server rejected the call, so that a retry would fail too.
+    /// Whether a retry would fail too. A write may have been applied nevertheless.
     pub fn is_rejection(&self) -> bool {
         match self {
             Error::Status { code, message } => {
@@ -56,6 +56,15 @@ impl Error {
             | Error::NotGrpc(_)
             | Error::TooLarge { .. }
             | Error::Page { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// Whether the call is known to have changed nothing.
+    pub fn had_no_effect(&self) -> bool {
+        match self {
+            Error::Status { code, .. } => proves_no_effect(*code),
+            Error::Authentication(_) => true,
             _ => false,
         }
     }
@@ -86,6 +95,19 @@ const DEADLINE_EXCEEDED: u32 = 4;
 const UNIMPLEMENTED: u32 = 12;
 /// The gRPC status code for a temporarily unavailable server.
 pub const UNAVAILABLE: u32 = 14;
+
+/// Whether a call that fails with this gRPC status code has changed nothing. `ResourceExhausted`
+/// does not prove that, because it can concern the response to an applied write.
+pub fn proves_no_effect(code: u32) -> bool {
+    const CODES: [&str; 5] = [
+        "InvalidArgument",
+        "NotFound",
+        "PermissionDenied",
+        "FailedPrecondition",
+        "Unauthenticated",
+    ];
+    CODE_NAMES.get(code as usize).is_some_and(|name| CODES.contains(name))
+}
 
 fn other_cluster_text(expected: ClusterIdentity, found: ClusterIdentity) -> String {
     if expected.contradicts(found) {

@@ -13,7 +13,7 @@ use crate::v3electionpb::{
 use crate::v3lockpb::{LockRequest, LockResponse};
 use prost::Message;
 
-pub use error::{Down, Error, Reason, UNAVAILABLE};
+pub use error::{Down, Error, Reason, UNAVAILABLE, proves_no_effect};
 pub use identity::{CLUSTER_METADATA, ClusterIdentity};
 
 /// A request message.
