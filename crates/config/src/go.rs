@@ -161,7 +161,7 @@ pub fn parse_ttl(text: &str) -> Result<i64, String> {
     let as_duration = |_| parse_duration(text).map(|ttl| ttl.as_secs_f64().ceil() as i64);
     match text.parse().or_else(as_duration) {
         Ok(ttl_s @ 1..) => Ok(ttl_s),
-        _ => Err("expected a positive duration, such as 30s".to_owned()),
+        _ => Err("expected a positive duration, such as 30s, 10m or 24h".to_owned()),
     }
 }
 
