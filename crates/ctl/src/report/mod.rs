@@ -186,7 +186,9 @@ impl MemberReport {
             return found;
         }
         // Authentication needs a leader, but the metrics do not.
-        if let Ok(status) = client.call(&StatusRequest {}).await {
+        let sample = async { page(client, "/metrics").await.map(|page| Sample::parse(&page)) };
+        let (status, before) = zip(client.call(&StatusRequest {}), sample).await;
+        if let Ok(status) = status {
             let condition = |error: &String| Condition::from_status_error(&found.facts.name, error);
             found.facts.conditions = status.errors.iter().map(condition).collect();
             found.facts.release = match &*status.cored_version {
@@ -196,7 +198,6 @@ impl MemberReport {
             found.pages.push(("status.txt", format!("{status:#?}\n")));
             found.status = Some(status);
         }
-        let before = page(client, "/metrics").await.map(|page| Sample::parse(&page));
         if before.is_none() && found.facts.release.is_empty() {
             return found;
         }
