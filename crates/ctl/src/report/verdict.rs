@@ -310,6 +310,19 @@ mod tests {
     }
 
     #[test]
+    fn only_a_started_member_with_a_known_name_is_advised_to_be_replaced() {
+        let advice = |name: &str, endpoint: &str| {
+            let down = Some(Down::Silent { why: "timeout".to_owned(), is_closed: false });
+            let facts =
+                Facts { name: name.into(), endpoint: endpoint.into(), down, ..<_>::default() };
+            silent(&[member("a", "", &[]), facts]).concat()
+        };
+        assert!(advice("b", "b:2379").ends_with("`coredctl member replace b`."));
+        assert!(advice("b:2379", "b:2379").ends_with("Check its process and its network."));
+        assert_eq!(advice("b", ""), "b was added, but has not started yet.");
+    }
+
+    #[test]
     fn reports_what_takes_several_members_views() {
         let latest = "etcd_debugging_mvcc_current_revision 9000
 process_start_time_seconds 1\ncored_backup_last_timestamp_seconds 740800\n";
