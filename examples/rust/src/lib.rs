@@ -1,6 +1,6 @@
 //! What the examples share.
 //!
-//! **Invariant.** A program exits before its lease can expire, unless it is paused.
+//! **Invariant.** [`keep_alive`] fails before a renewed lease can expire, unless it is paused.
 //! **It must not know** whether its server is cored or etcd.
 
 use std::time::Duration;
@@ -14,10 +14,11 @@ pub const TTL_S: i64 = 10;
 
 /// Renews a lease. Fails as soon as it might expire.
 pub async fn keep_alive(mut client: Client, lease: i64) -> Result<()> {
-    let (mut requests, mut responses) = client.lease_keep_alive(lease).await?;
+    let limit = Duration::from_secs(3);
+    let (mut requests, mut responses) = timeout(limit, client.lease_keep_alive(lease)).await??;
     loop {
         requests.keep_alive().await?;
-        match timeout(Duration::from_secs(4), responses.message()).await?? {
+        match timeout(limit, responses.message()).await?? {
             Some(response) if response.ttl() > 0 => sleep(Duration::from_secs(2)).await,
             _ => return Err("the lease is lost".into()),
         }
