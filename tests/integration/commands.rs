@@ -111,6 +111,8 @@ fn revert_lets_no_key_outlive_its_lease() {
     });
     server.put("a/kept", "1");
     ok(&server, &format!("lease revoke {gone}"));
+    let error = run(&server, "revert a/gone --rev 3 --yes").expect_err("its only key is skipped");
+    assert_has(&error, &["not reverted"]);
     let shown = ok(&server, "revert a/ --prefix --to-rev 3 --yes");
     assert_has(&shown, &["a/gone: skip", &gone, &kept, "Reverted 1 key "]);
     assert_eq!(server.get("a/gone"), None);

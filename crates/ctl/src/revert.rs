@@ -41,7 +41,7 @@ pub struct Revert {
     #[arg(long)]
     prefix: bool,
     /// The last revision before the mistake.
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
+    #[arg(long, alias = "rev", value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     to_rev: i64,
     /// Do not ask for confirmation.
     #[arg(long, short)]
@@ -111,6 +111,10 @@ impl Revert {
             out.line(format_args!(
                 "Skipping {skipped}, which `get --rev {revision}` can still read."
             ))?;
+            if !self.prefix {
+                out.flush()?;
+                return Err(Failure::Rejected("the key was not reverted".to_owned()));
+            }
         }
         Ok(plan)
     }
