@@ -219,7 +219,7 @@ fn backup(members: &[&Facts], now: u64) -> Option<(bool, String)> {
     let line = if latest > 0.0 {
         format!("The latest backup or archive is {} old.", age(age_s))
     } else {
-        format!("There has been no backup or archive in the {} since the last start.", age(age_s))
+        format!("The responding members know of no backup or archive in the last {}.", age(age_s))
     };
     // The member that made the latest backup may have restarted since.
     Some((age_s.min(now as f64 - started) < BACKUP_AGE_S, line))
