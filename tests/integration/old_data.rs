@@ -13,11 +13,12 @@ use crate::common::http::{b64, number, text};
 use crate::common::{Process, Server, ServerSetup};
 
 /// The releases whose data directories are rejected, and what the error must say.
-const REJECTED: [(&str, &[&str]); 4] = [
+const REJECTED: [(&str, &[&str]); 5] = [
     ("0.1.0", &["snapshot restore", "--follow"]),
     ("0.2.0", &["snapshot restore", "--follow"]),
-    ("0.3.0", &["cluster version 0.3", "Run cored 0.5", "restore a backup"]),
-    ("0.4.0", &["cluster version 0.4", "Run cored 0.5", "restore a backup"]),
+    ("0.3.0", &["cluster version 0.3", "Run cored 0.6", "restore a backup"]),
+    ("0.4.0", &["cluster version 0.4", "Run cored 0.6", "restore a backup"]),
+    ("0.5.0", &["cluster version 0.5", "Run cored 0.6", "restore a backup"]),
 ];
 
 /// All keys at the latest revision, as `key=value create mod version lease`. Large values are shown

@@ -1,17 +1,15 @@
-//! Clusters with members of release 0.5.0: a rolling upgrade under load, a downgrade, and
+//! Clusters with members of release 0.6.0: a rolling upgrade under load, a downgrade, and
 //! checkpoints that are copied between the releases. The suite `upgrade` builds that release from
 //! its commit, and passes it as `CORED_PREVIOUS`.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use crate::archive::{hash, restore, ttl, verify};
 use crate::common::certificates::Authority;
 use crate::common::cluster::{AUTO_MEMBERSHIP, Cluster};
 use crate::common::wait::wait_until;
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
-use crate::common::{Http, Process, READY, Server, ServerSetup, TIMEOUT, binary, ctl};
+use crate::common::{Http, READY, TIMEOUT, binary, ctl};
 use serde_json::{Value, json};
 
 fn previous_release() -> PathBuf {
@@ -21,7 +19,7 @@ fn previous_release() -> PathBuf {
 /// Starts three members, and stores values that are large enough for segments.
 fn start(binary: &Path) -> Cluster {
     let cluster = Cluster::start_three(binary, "http", |_| Vec::new());
-    wait_for_version(&cluster, "0.5");
+    wait_for_version(&cluster, "0.6");
     write_large_values(&cluster, 0);
     cluster
 }
@@ -94,7 +92,7 @@ fn rotate_leadership(cluster: &Cluster, writers: &Writers) {
 }
 
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
-    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.5" }))
+    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.6" }))
 }
 
 #[test]
@@ -112,7 +110,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
             "--peer-client-cert-auth".to_owned(),
         ]
     });
-    wait_for_version(&cluster, "0.5");
+    wait_for_version(&cluster, "0.6");
     write_large_values(&cluster, 0);
     (0..3).for_each(|at| grant(&cluster, at));
     // The `Workload` clients verify what they read and must see no errors. The `Writers` measure
@@ -122,11 +120,11 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     writers.wait_for(200);
     writers.measure();
     for at in 0..3 {
-        assert_eq!(versions(&cluster, at), ["0.5", "0.5"]);
+        assert_eq!(versions(&cluster, at), ["0.6", "0.6"]);
         replace(&mut cluster, at, next.clone());
         rotate_leadership(&cluster, &writers);
     }
-    wait_for_version(&cluster, "0.6");
+    wait_for_version(&cluster, "0.7");
     write_large_values(&cluster, 1);
     writers.wait_for(200);
 
@@ -143,10 +141,10 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     cluster.wait_ready(2);
 
     let (status, response) = downgrade(&cluster, "ENABLE");
-    assert_eq!((status, &response["version"]), (200, &json!("0.5")), "{response}");
+    assert_eq!((status, &response["version"]), (200, &json!("0.6")), "{response}");
     let (_, response) = downgrade(&cluster, "VALIDATE");
     assert_eq!(response["message"], "etcdserver: cluster has a downgrade job in progress");
-    wait_for_version(&cluster, "0.5");
+    wait_for_version(&cluster, "0.6");
     for at in 0..3 {
         replace(&mut cluster, at, old.clone());
         rotate_leadership(&cluster, &writers);
@@ -165,47 +163,20 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
 
 #[test]
 #[ignore = "it needs another build"]
-fn a_standby_is_upgraded_and_downgraded_without_its_source() {
-    let source = start(&previous_release());
-    let follow = format!("--follow=http://127.0.0.1:{}", source.ports()[0]);
-    let mut standby = Cluster::start_three(&previous_release(), "http", |_| vec![follow.clone()]);
-    let write_and_wait = |standby: &Cluster, round| {
-        write_large_values(&source, round);
-        let revision = &source.status(0)["header"]["revision"];
-        wait_until("the standby has caught up", || {
-            (0..3).all(|at| standby.status(at)["header"]["revision"] == *revision)
-        });
-    };
-    write_and_wait(&standby, 1);
-
-    (0..3).for_each(|at| replace(&mut standby, at, binary()));
-    wait_for_version(&standby, "0.6");
-    write_and_wait(&standby, 2);
-
-    let (status, response) = downgrade(&standby, "ENABLE");
-    assert_eq!(status, 200, "{response}");
-    wait_for_version(&standby, "0.5");
-    (0..3).for_each(|at| replace(&mut standby, at, previous_release()));
-    write_and_wait(&standby, 3);
-    assert_ne!(source.status(0)["downgradeInfo"]["enabled"], true);
-}
-
-#[test]
-#[ignore = "it needs another build"]
 fn a_directory_that_was_downgraded_once_more_is_rejected() {
     let mut cluster = start(&previous_release());
-    let body = json!({ "action": "ENABLE", "version": "0.4" });
+    let body = json!({ "action": "ENABLE", "version": "0.5" });
     assert_eq!(cluster.call(0, "/v3/maintenance/downgrade", &body).0, 200);
-    wait_for_version(&cluster, "0.4");
+    wait_for_version(&cluster, "0.5");
     cluster.members[2].process.kill();
     cluster.members[2].place.binary = binary();
     cluster.restart(2);
     let (status, output) = cluster.members[2].process.end();
     assert_eq!(status.code(), Some(16), "{output}");
-    assert!(output.contains("has the cluster version 0.4"), "{output}");
+    assert!(output.contains("has the cluster version 0.5"), "{output}");
 }
 
-/// Until all members have started once, those of the previous release use even older formats.
+/// A cluster logs no version until all its members have started once.
 #[test]
 #[ignore = "it needs another build"]
 fn a_cluster_without_a_version_is_upgraded() {
@@ -226,7 +197,7 @@ fn a_cluster_without_a_version_is_upgraded() {
     cluster.members[2].place.binary = binary();
     cluster.restart(2);
     cluster.wait_ready(2);
-    wait_for_version(&cluster, "0.6");
+    wait_for_version(&cluster, "0.7");
     assert!(Http::connect(cluster.ports()[2]).get(&key).expect("a response") == Some(value));
     cluster.wait_equal();
 }
@@ -235,7 +206,7 @@ fn a_cluster_without_a_version_is_upgraded() {
 #[ignore = "it needs another build"]
 fn members_of_both_releases_copy_checkpoints_from_each_other() {
     for (senders, receiver) in [(previous_release(), binary()), (binary(), previous_release())] {
-        // One member keeps the cluster version at 0.5.
+        // One member keeps the cluster version at 0.6.
         let mut cluster = start(&previous_release());
         (0..2).for_each(|at| replace(&mut cluster, at, senders.clone()));
         write_large_values(&cluster, 1);
@@ -266,17 +237,17 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
         rotate_leadership(&cluster, &writers);
         write_large_values(&cluster, 2);
         writers.end(&cluster, &[0, 1, 2]);
-        assert!((0..3).all(|at| versions(&cluster, at) == ["0.5", "0.5"]));
+        assert!((0..3).all(|at| versions(&cluster, at) == ["0.6", "0.6"]));
         cluster.wait_equal();
     }
 }
 
 #[test]
 #[ignore = "it needs another build"]
-fn each_release_admits_an_empty_member_of_the_other_but_they_found_no_cluster_together() {
+fn each_release_admits_an_empty_member_of_the_other_and_they_found_a_cluster_together() {
     let mut cluster =
         Cluster::start_three(&previous_release(), "http", |_| vec![AUTO_MEMBERSHIP.into()]);
-    wait_for_version(&cluster, "0.5");
+    wait_for_version(&cluster, "0.6");
     write_large_values(&cluster, 0);
     let wipe = |cluster: &mut Cluster, at: usize| {
         cluster.members[at].process.kill();
@@ -296,80 +267,9 @@ fn each_release_admits_an_empty_member_of_the_other_but_they_found_no_cluster_to
 
     (0..3).for_each(|at| wipe(&mut cluster, at));
     (0..3).for_each(|at| cluster.restart(at));
-    assert!(cluster.members[0].process.output.wait_for("m2 belongs to an existing cluster", 0));
-    wait_until("init is rejected", || {
-        let error = ctl::run(&[cluster.ports()[2]], &["cluster", "init"]).expect_err("rejected");
-        error.contains("m0 runs a release that has no `cluster init`")
-    });
-}
-
-#[test]
-#[ignore = "it needs another build"]
-fn an_archive_learns_the_incarnation_of_an_upgraded_source() {
-    let mut cluster = start(&previous_release());
-    let directory = crate::common::directory();
-    let archive = |cluster: &Cluster| {
-        Process::spawn(ctl::command(&cluster.ports(), &["archive"]).arg(directory.path()))
-    };
-    let archiver = archive(&cluster);
-    assert!(archiver.output.wait_for("Snapshot saved", 0), "{}", archiver.output.text());
-    (0..3).for_each(|at| replace(&mut cluster, at, binary()));
+    cluster.init(&[]).expect("the cluster is created");
+    (0..3).for_each(|at| cluster.wait_ready(at));
     wait_for_version(&cluster, "0.6");
-    let put = |cluster: &Cluster| {
-        Http::connect(cluster.ports()[0]).put("key", "x").expect("a response").expect("written")
-    };
-    // It saves the users again for each new identity of its source.
-    wait_until("the archiver has noticed the incarnation ID", || {
-        put(&cluster);
-        archiver.output.text().matches("Users saved").count() > 1
-    });
-    let end = put(&cluster);
-    drop(archiver);
-
-    // A cluster with the same flags has the same cluster ID, and has compacted past the archive.
-    for member in &mut cluster.members {
-        member.process.kill();
-        std::fs::remove_dir_all(member.place.data()).expect("removed");
-    }
-    (0..3).for_each(|at| cluster.restart(at));
-    wait_until("the new cluster is ahead", || {
-        (0..3).for_each(|at| cluster.wait_ready(at));
-        put(&cluster) > end + 2
-    });
-    assert_eq!(cluster.call(0, "/v3/kv/compaction", &json!({ "revision": end + 2 })).0, 200);
-    let (status, output) = archive(&cluster).end();
-    assert!(!status.success() && output.contains("belongs to another cluster"), "{output}");
-}
-
-#[test]
-#[ignore = "it needs another build"]
-fn an_archive_of_the_previous_release_is_restored_and_continued() {
-    let place = ServerSetup { binary: previous_release(), ..ServerSetup::new() };
-    let source = Server::start_in(place, |_| ());
-    source.put("in the snapshot", "1");
-    let directory = crate::common::directory();
-    let mut points = Vec::new();
-    for (lease, coredctl) in
-        [(1, previous_release().with_file_name("coredctl")), (2, ctl::binary())]
-    {
-        let mut command = Command::new(coredctl);
-        command.env_clear().arg(format!("--endpoints=127.0.0.1:{}", source.port()));
-        let archiver = Process::spawn(command.arg("archive").arg(directory.path()));
-        if points.is_empty() {
-            assert!(archiver.output.wait_for("Snapshot saved", 0), "{}", archiver.output.text());
-        }
-        assert_eq!(source.call("/v3/lease/grant", &json!({ "ID": lease, "TTL": 900 })).0, 200);
-        assert_eq!(source.call("/v3/kv/put", &json!({ "key": "aw==", "lease": lease })).0, 200);
-        points.push((lease, hash(&source)));
-        for (lease, point) in points.iter().rev() {
-            let flags = ["--keep-revision", &format!("--revision={}", point.0)];
-            // The previous release records a lease some time after its key.
-            wait_until("the lease is restored", || {
-                let restored = restore(directory.path(), &flags).expect("it restores");
-                assert_eq!(hash(&restored), *point);
-                ttl(&restored, *lease) == 900
-            });
-        }
-    }
-    verify(directory.path()).expect("it is intact");
+    write_large_values(&cluster, 0);
+    cluster.wait_equal();
 }

@@ -21,6 +21,7 @@ const V0_3: Release = Release::new(0, 3);
 const V0_4: Release = Release::new(0, 4);
 const V0_5: Release = Release::new(0, 5);
 const V0_6: Release = Release::new(0, 6);
+const V0_7: Release = Release::new(0, 7);
 
 /// The history of one kind of format: each release that extended it, paired with the highest tag or
 /// version number that the release can read.
@@ -49,14 +50,14 @@ pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3), (V0_5, 4)];
 pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 5)];
 
 impl Release {
-    pub const OWN: Release = V0_6;
+    pub const OWN: Release = V0_7;
 
     /// The oldest release whose members can be in a cluster with members of this release. Backups
     /// from older releases can still be restored.
-    pub const OLDEST: Release = V0_5;
+    pub const OLDEST: Release = V0_6;
 
     /// All releases that can be in a cluster, oldest first.
-    const ALL: &'static [Release] = &[V0_5, V0_6];
+    const ALL: &'static [Release] = &[V0_6, V0_7];
 
     /// The release whose formats this thread accepts: [`Release::OWN`], except inside
     /// [`Release::run`].
@@ -206,13 +207,13 @@ mod tests {
     fn a_release_knows_its_formats_and_older_ones() {
         assert_eq!((V0_1.latest(RECORDS), V0_2.latest(RECORDS)), (10, 14));
         assert_eq!((V0_1.latest(MESSAGES), V0_2.latest(MANIFESTS)), (0, 1));
-        assert!(V0_5.knows(RECORDS, 23) && !V0_5.knows(RECORDS, 24));
-        assert!(Release::default().knows(RECORDS, 23) && !Release::default().knows(RECORDS, 24));
+        assert!(V0_6.knows(RECORDS, 25) && !V0_6.knows(RECORDS, 26));
+        assert!(Release::default().knows(RECORDS, 25) && !Release::default().knows(RECORDS, 26));
     }
 
     #[test]
-    #[should_panic(expected = "members of release 0.5 do not know tag 24")]
+    #[should_panic(expected = "members of release 0.6 do not know tag 26")]
     fn writing_an_unknown_tag_panics() {
-        V0_5.check(RECORDS, 24);
+        V0_6.check(RECORDS, 26);
     }
 }

@@ -43,7 +43,7 @@ const LOADGEN: Need = Need {
 };
 const PREVIOUS_RELEASE: Need = Need {
     name: "previous-release",
-    steps: &["release_from_git 0.5.0 8a1143c804062aa2b3d9c2da474a7b19addd04dd"],
+    steps: &["release_from_git 0.6.0 a1da497084de90580afcace2f6e87b98bc31e82f"],
 };
 const STORAGE_TESTS: Need =
     Need { name: "storage-tests-build", steps: &["tests/kubernetes/storage/run"] };
@@ -180,11 +180,11 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrade",
-        about: "a rolling upgrade from 0.5.0, a downgrade, and checkpoints copied between both",
+        about: "a rolling upgrade from 0.6.0, a downgrade, and checkpoints copied between both",
         mode: Mode::Foreground,
         needs: &[DEBUG, PREVIOUS_RELEASE],
         steps: &[
-            "CORED_PREVIOUS=$CACHED/release-0.5.0/cored tests --test integration upgrade:: -- --ignored --nocapture",
+            "CORED_PREVIOUS=$CACHED/release-0.6.0/cored tests --test integration upgrade:: -- --ignored --nocapture",
         ],
     },
     Suite {
@@ -349,7 +349,7 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Alone,
         needs: &[ROOT, IP, RELEASE, PREVIOUS_RELEASE, API_SERVER, HELM, NODE, S3],
         steps: &["for tool in kubernetes helm node s3; do PATH=$CACHED/$tool/bin:$PATH; done
-            export PREVIOUS=$CACHED/release-0.5.0
+            export PREVIOUS=$CACHED/release-0.6.0
             DEBIAN=$CACHED/containers tests/kubelet/node target/release tests/kubelet/chart"],
     },
     Suite {

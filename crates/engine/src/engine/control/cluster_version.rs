@@ -4,10 +4,10 @@
 //!
 //! ```text
 //! state          condition                                 next state
-//! 0.5            all members are up and support 0.6     ─▶ 0.6
-//! 0.6            an operator downgrades to 0.5          ─▶ 0.5 begun
-//! 0.5 begun      in effect on all cores of the leader   ─▶ 0.5 written
-//! 0.5 written    all members run release 0.5            ─▶ 0.5
+//! 0.6            all members are up and support 0.7     ─▶ 0.7
+//! 0.7            an operator downgrades to 0.6          ─▶ 0.6 begun
+//! 0.6 begun      in effect on all cores of the leader   ─▶ 0.6 written
+//! 0.6 written    all members run release 0.6            ─▶ 0.6
 //! ```
 //!
 //! During a downgrade, each member also writes a [`checkpoint`](crate::engine::checkpoint) without
