@@ -183,7 +183,7 @@ fn falsify(data: &Path, value: &[u8], other: &[u8]) {
     let place = bytes.windows(value.len()).position(|it| it == value).expect("the value");
     bytes[place..][..value.len()].copy_from_slice(other);
     block.crc = crc32c::crc32c(bytes);
-    block.hash = Some(BlockRef::hash_of(bytes));
+    block.hash = BlockRef::hash_of(bytes);
     fs::write(blocks, file).expect("writable");
     fs::write(path, manifest.encode()).expect("writable");
 }

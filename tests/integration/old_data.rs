@@ -1,25 +1,27 @@
-//! The current build must open the data directories of the previous release, and restore the
-//! backups of all releases. `tests/releases/make` generates the fixtures in `tests/releases`: for
-//! each release, a backup and the data directory of a killed member.
+//! The current build must open the data directories and restore the backups of the previous release,
+//! and reject older formats with advice. `tests/releases/make` generates the fixtures in
+//! `tests/releases`: a backup, and the data directory of a killed member.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 
 use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::http::{b64, number, text};
+use crate::common::wait::wait_until;
 use crate::common::{Process, Server, ServerSetup};
 
-/// The releases whose data directories are rejected, and what the error must say.
-const REJECTED: [(&str, &[&str]); 5] = [
-    ("0.1.0", &["snapshot restore", "--follow"]),
-    ("0.2.0", &["snapshot restore", "--follow"]),
-    ("0.3.0", &["cluster version 0.3", "Run cored 0.6", "restore a backup"]),
-    ("0.4.0", &["cluster version 0.4", "Run cored 0.6", "restore a backup"]),
-    ("0.5.0", &["cluster version 0.5", "Run cored 0.6", "restore a backup"]),
+/// The releases whose data directories are rejected, and the reason that the error must give.
+const REJECTED: [(&str, &str); 3] = [
+    ("0.2.0", "the layout of cored 0.1 and 0.2"),
+    ("0.4.0", "the format 3"),
+    ("0.5.0", "the cluster version 0.5"),
 ];
+
+/// The last release whose backups have an older format.
+const OLDER_BACKUP: &str = "0.4.0";
 
 /// All keys at the latest revision, as `key=value create mod version lease`. Large values are shown
 /// as their length.
@@ -76,7 +78,7 @@ fn releases(suffix: &str) -> Vec<(String, PathBuf)> {
         Some((release, path))
     };
     let found: Vec<_> = paths.filter_map(release).collect();
-    assert!(found.len() > REJECTED.len(), "a release is missing: {found:?}");
+    assert!(found.iter().any(|(release, _)| release == "0.6.0"), "a release is missing: {found:?}");
     found
 }
 
@@ -125,42 +127,95 @@ fn a_data_directory_opens_intact_or_is_rejected_untouched() {
     for (release, archive) in releases(".tar.gz") {
         println!("{release}");
         match REJECTED.iter().find(|(name, _)| *name == release) {
-            Some((_, advice)) => check_rejected(&archive, advice),
+            Some((_, reason)) => check_rejected(&archive, reason),
             None => check(unpack(&archive)),
         }
     }
 }
 
-fn check_rejected(archive: &Path, advice: &[&str]) {
+fn check_rejected(archive: &Path, reason: &str) {
     let (place, untouched) = (unpack(archive), unpack(archive));
     for flags in [&[][..], &["--follow=http://127.0.0.1:1"]] {
         let (status, output) = Process::spawn(place.command().args(flags)).end();
         assert_eq!(status.code(), Some(16), "{output}");
-        assert!(advice.iter().all(|part| output.contains(part)), "{output}");
+        assert!(output.contains(reason) && output.contains("run cored 0.6"), "{output}");
     }
     let diff = Command::new("diff").arg("-r").arg(place.data()).arg(untouched.data()).status();
     assert!(diff.expect("there is diff").success());
 }
 
+/// Unpacks the backup of `release` next to the data directory of `place`.
+fn unpack_backup(release: &str, place: &ServerSetup) -> PathBuf {
+    let found = releases(".snap.gz").into_iter().find(|(name, _)| name == release);
+    let packed = fs::File::open(found.expect("it has a backup").1).expect("a file");
+    let backup = place.directory.path().join("backup");
+    let mut unpacked = fs::File::create(&backup).expect("created");
+    std::io::copy(&mut flate2::read::GzDecoder::new(packed), &mut unpacked).expect("unpacked");
+    backup
+}
+
+fn restore(coredctl: &Path, backup: &Path, place: &ServerSetup) -> (ExitStatus, String) {
+    let mut restore = Command::new(coredctl);
+    restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(place.data());
+    Process::spawn(&mut restore).end()
+}
+
+fn check_restored(backup: &Path, place: ServerSetup) {
+    let (status, output) = restore(&common::ctl::binary(), backup, &place);
+    assert!(status.success(), "{output}");
+    let server = Server::start_in(place, |_| ());
+    assert_eq!(keys(&server, 0), BEFORE);
+    assert_eq!(leased_keys(&server, 71), ["leased"]);
+    assert_eq!(server.put("new", "1"), 11);
+}
+
 #[test]
-fn backups_of_all_releases_are_restored() {
+fn a_backup_is_restored_or_rejected_with_advice() {
     if common::is_other_server() {
         return;
     }
-    for (release, packed) in releases(".snap.gz") {
+    for (release, _) in releases(".snap.gz") {
+        println!("{release}");
         let place = ServerSetup::new();
-        let backup = place.directory.path().join("backup");
-        let mut packed = flate2::read::GzDecoder::new(fs::File::open(packed).expect("a file"));
-        std::io::copy(&mut packed, &mut fs::File::create(&backup).expect("created"))
-            .expect("unpacked");
-        let mut restore = Command::new(crate::common::ctl::binary());
-        restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(place.data());
-        let (status, output) = Process::spawn(&mut restore).end();
-        assert!(status.success(), "{release}: {output}");
-
-        let server = Server::start_in(place, |_| ());
-        assert_eq!(keys(&server, 0), BEFORE, "{release}");
-        assert_eq!(leased_keys(&server, 71), ["leased"], "{release}");
-        assert_eq!(server.put("new", "1"), 11, "{release}");
+        let backup = unpack_backup(&release, &place);
+        if release == OLDER_BACKUP {
+            let (status, output) = restore(&common::ctl::binary(), &backup, &place);
+            assert_eq!(status.code(), Some(16), "{output}");
+            assert!(output.contains("Restore it with coredctl 0.6"), "{output}");
+            assert!(!place.data().exists());
+        } else {
+            check_restored(&backup, place);
+        }
     }
+}
+
+/// Follows the advice for an older backup. Its segments have no IDs, and the previous release keeps them.
+pub(crate) fn check_older_backup_through(previous: &Path) {
+    let coredctl = previous.with_file_name("coredctl");
+    let restored = |binary: PathBuf| {
+        let place = ServerSetup { binary, ..ServerSetup::new() };
+        let (status, output) = restore(&coredctl, &unpack_backup(OLDER_BACKUP, &place), &place);
+        assert!(status.success(), "{output}");
+        Server::start_in(place, |_| ())
+    };
+    assert_eq!(keys(&restored(common::binary()), 0), BEFORE);
+
+    let server = restored(previous.to_owned());
+    let place = ServerSetup::new();
+    let backup = place.directory.path().join("backup");
+    let save = ["snapshot", "save", "--native", backup.to_str().expect("UTF-8")];
+    common::ctl::run(&[server.port()], &save).expect("it is saved");
+    check_restored(&backup, place);
+}
+
+/// Follows the advice for an older directory. Its checkpoint and most of its log remain those of 0.5.
+pub(crate) fn check_older_directory_through(previous: &Path) {
+    let found = releases(".tar.gz").into_iter().find(|(name, _)| name == "0.5.0");
+    let place = ServerSetup { binary: previous.to_owned(), ..unpack(&found.expect("a fixture").1) };
+    let mut server = Server::start_in(place, |_| ());
+    wait_until("the cluster has the version 0.6", || {
+        server.call("/v3/maintenance/status", &json!({})).1["coredClusterVersion"] == "0.6"
+    });
+    server.process.kill();
+    check(ServerSetup { binary: common::binary(), ..server.place });
 }

@@ -10,6 +10,7 @@ use crate::common::wait::wait_until;
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
 use crate::common::{Http, READY, TIMEOUT, binary, ctl};
+use crate::old_data;
 use serde_json::{Value, json};
 
 fn previous_release() -> PathBuf {
@@ -272,4 +273,11 @@ fn each_release_admits_an_empty_member_of_the_other_and_they_found_a_cluster_tog
     wait_for_version(&cluster, "0.6");
     write_large_values(&cluster, 0);
     cluster.wait_equal();
+}
+
+#[test]
+#[ignore = "it needs another build"]
+fn older_data_is_read_once_it_has_passed_through_the_previous_release() {
+    old_data::check_older_backup_through(&previous_release());
+    old_data::check_older_directory_through(&previous_release());
 }

@@ -54,24 +54,13 @@ pub enum Error {
         commands: String,
     },
     #[error(
-        "{path} contains data from cored 0.1 or 0.2, or from a pre-release build of 0.3, which \
-         this release cannot open. Nothing was changed. Start the old release again, and migrate \
-         the data in one of two ways. With downtime: stop all clients, `coredctl snapshot save \
-         FILE`, `coredctl snapshot restore FILE --data-dir NEW` with this release, `cored \
-         --data-dir NEW`. Without downtime, from 0.2 on: start this release on other ports with \
-         `--data-dir NEW --follow OLD_ENDPOINTS`, move the clients, `coredctl follow take-over`. \
-         See docs/operations/upgrades.md"
-    )]
-    Preview { path: PathBuf },
-    #[error(
-        "{path} has the cluster version {found}, and this release opens only the directories of \
-         {oldest} and later. Nothing was changed. Upgrade one release at a time. Run cored {oldest} \
-         on all members until `coredctl endpoint status -w fields` shows the cluster version \
-         {oldest}, and then this release. Or \
-         restore a backup with this release. See docs/operations/upgrades.md",
+        "{path} has {what}, and this release opens only what cored {oldest} has written. Nothing was \
+         changed. Upgrade one release at a time: run cored {oldest} on all members until `coredctl \
+         endpoint status -w fields` shows the cluster version {oldest}, run `coredctl defrag \
+         --cluster`, and then start this release. See docs/operations/upgrades.md",
         oldest = Release::OLDEST
     )]
-    OlderRelease { path: PathBuf, found: Release },
+    OlderRelease { path: PathBuf, what: String },
     #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
     NewerFormat { path: PathBuf, found: u32, supported: u32 },
     #[error("{what}.{advice}", advice = DOWNGRADE_ADVICE)]
@@ -136,10 +125,9 @@ impl Error {
             | Error::Interrupted { .. }
             | Error::EarlierLogs { .. }
             | Error::Etcd { .. } => 15,
-            Error::NewerFormat { .. }
-            | Error::NewerRecord { .. }
-            | Error::Preview { .. }
-            | Error::OlderRelease { .. } => 16,
+            Error::NewerFormat { .. } | Error::NewerRecord { .. } | Error::OlderRelease { .. } => {
+                16
+            }
             Error::Lanes { .. } => 17,
             Error::LogMissing { .. } => 18,
             Error::Log { source, .. } | Error::Rewrite { source } => match source {

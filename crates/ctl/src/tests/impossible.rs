@@ -25,26 +25,22 @@ struct Parts {
 impl Parts {
     /// The fixture with its history, in several blocks and segments.
     fn new() -> Parts {
-        let stream = cored_backup();
-        let manifest = Snapshot::decode(&stream).expect("valid").manifest;
-        let mut memory = MemorySink::new(1);
         let settings = ValueSettings {
             inline_bytes: 4,
             segment_bytes: 30,
             block_bytes: 150,
             ..ValueSettings::default()
         };
-        let mut build = BulkBuild::new(&mut memory, COMPACTED, &settings);
-        build.add_all(&load(&manifest, |_| stream.clone())).expect("memory");
-        let contents = build.finish().expect("memory");
+        let stream = cored_backup_of(&settings, |_| ());
+        let manifest = Snapshot::decode(&stream).expect("valid").manifest;
+        let contents = &manifest.contents;
         assert!(contents.blocks.len() > 1 && contents.segments.len() > 1);
-        let copy = |part: std::ops::Range<u64>| {
-            memory.bytes[part.start as usize..part.end as usize].to_vec()
-        };
+        let copy =
+            |part: std::ops::Range<u64>| stream[part.start as usize..part.end as usize].to_vec();
         Parts {
             blocks: contents.blocks.iter().map(|row| copy(row.part())).collect(),
             segments: contents.segments.iter().map(|row| copy(row.part())).collect(),
-            manifest: Manifest { contents, ..manifest },
+            manifest,
         }
     }
 
@@ -59,7 +55,7 @@ impl Parts {
         let contents = &mut self.manifest.contents;
         for (row, bytes) in contents.blocks.iter_mut().zip(&self.blocks) {
             row.crc = crc32c::crc32c(bytes);
-            row.hash = Some(BlockRef::hash_of(bytes));
+            row.hash = BlockRef::hash_of(bytes);
         }
         for (row, bytes) in contents.segments.iter_mut().zip(&self.segments) {
             row.crc = crc32c::crc32c(bytes);

@@ -14,7 +14,7 @@ use cored_engine::replay::CheckpointState;
 use cored_store::format_version::Release;
 use cored_store::mvcc::build::{BulkBuild, MemorySink};
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointFile, CheckpointLoader, FileId, Format as CheckpointFormat, ValueSettings,
+    Checkpoint, CheckpointFile, CheckpointLoader, FileId, ValueSettings,
 };
 use cored_store::redo::Auth;
 use cored_store::types::{KeyRange, Revision};
@@ -50,24 +50,26 @@ fn temporary() -> TempDir {
     tempfile::tempdir().expect("a temporary directory")
 }
 
-/// The etcd fixture, converted to a backup of cored 0.3.
+/// The etcd fixture, converted to a cored backup.
 fn cored_backup() -> Vec<u8> {
     cored_backup_with(|_| ())
 }
 
 /// Like [`cored_backup`], with `change` applied to everything but the keys.
 fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
+    cored_backup_of(&ValueSettings::default(), change)
+}
+
+fn cored_backup_of(settings: &ValueSettings, change: impl FnOnce(&mut Backup)) -> Vec<u8> {
     let file = BackupFile::open(&of_etcd()).expect("a backup");
     let snapshot = etcd::Snapshot::open(file.bytes()).expect("valid");
     let (mut memory, mut versions) = (MemorySink::new(0), Vec::new());
-    let settings = ValueSettings { inline_bytes: usize::MAX, ..ValueSettings::default() };
-    let mut builder = BulkBuild::new(&mut memory, COMPACTED, &settings);
+    let mut builder = BulkBuild::new(&mut memory, COMPACTED, settings);
     let mut by_key = snapshot.by_key().expect("valid");
     while let Some(key) = by_key.next_into(&mut versions) {
         builder.add(key, &versions).expect("memory");
     }
-    let mut contents = builder.finish().expect("memory");
-    contents.format = CheckpointFormat::Inline;
+    let contents = builder.finish().expect("memory");
     let mut backup = snapshot.backup.clone();
     change(&mut backup);
     let manifest = Manifest {
@@ -190,17 +192,12 @@ fn a_backup_with_segments_is_restored_with_the_same_hash() {
     let (path, data_dir) = (directory.path().join("b"), directory.path().join("d"));
     let stream = cored_backup();
     let manifest = Snapshot::decode(&stream).expect("valid").manifest;
-    let (checkpoint, mut memory) = (load(&manifest, |_| stream.clone()), MemorySink::new(1));
-    let settings = ValueSettings::default();
-    let mut build = BulkBuild::new(&mut memory, COMPACTED, &settings);
-    build.add_all(&checkpoint).expect("memory");
-    let manifest = Manifest { contents: build.finish().expect("memory"), ..manifest };
     let hash_of = |manifest: &Manifest, checkpoint| {
         assert!(!manifest.contents.segments.is_empty());
         fs::write(&path, with_checksum(stream_of(manifest, checkpoint))).expect("written");
         status(&path).expect("valid").hash
     };
-    assert_eq!(hash_of(&manifest, load(&manifest, |_| memory.bytes.clone())), HASH_KV);
+    assert_eq!(hash_of(&manifest, load(&manifest, |_| stream.clone())), HASH_KV);
 
     let file = BackupFile::open(&path).expect("a backup");
     restore(&file, &flags(&data_dir), &Options::default()).expect("restored");

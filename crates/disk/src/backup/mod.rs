@@ -67,8 +67,6 @@ impl Backup {
                 | Control::Version(_) => {}
                 Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}
                 Control::Limits(limits) if !are_valid(&limits) => return Err(records.malformed()),
-                // Before release 0.3, it could contain a compaction above the checkpoint's revision.
-                Control::Compact(at) => backup.control.change(&Control::Compact(at.min(revision))),
                 control => backup.control.change(&control),
             }
         }

@@ -7,10 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
-use cored_store::mvcc::build::{BulkBuild, Sink};
+use cored_store::mvcc::build::Sink;
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointFile, CheckpointLoader, Contents, Corruption, Format, ReadError,
-    ValueSettings,
+    Checkpoint, CheckpointFile, CheckpointLoader, Contents, Corruption, ReadError, ValueSettings,
 };
 use cored_store::mvcc::{Digest, VersionRef, push_record};
 use cored_store::redo::DecodeError;
@@ -31,7 +30,7 @@ pub struct Snapshot {
 /// An error reading a cored backup.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The manifest is corrupt or was written by a later release.
+    /// The manifest is corrupt or has the format of another release.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
     #[error("control state: {0}")]
@@ -62,7 +61,7 @@ impl From<ReadError> for Error {
     }
 }
 
-/// Is read without copying, because the blocks of an old backup contain all values.
+/// Is read without copying.
 struct MappedFile(Bytes);
 
 impl CheckpointFile for MappedFile {
@@ -86,9 +85,7 @@ impl Snapshot {
             return Err(Error::Length { found, expected: bytes });
         }
         let Manifest { control, at, compacted, contents, .. } = manifest;
-        // Only the oldest backups may have a later compaction, which `of_control` limits.
-        let limit = if contents.format == Format::Inline { at } else { Revision::MAX };
-        let backup = Backup { revision: at, ..Backup::of_control(&control, limit, compacted)? };
+        let backup = Backup::of_control(&control, at, compacted)?;
         backup.check().map_err(Error::Impossible)?;
         let mapped: Arc<dyn CheckpointFile> = Arc::new(MappedFile(file.clone()));
         let settings = ValueSettings::default();
@@ -124,12 +121,6 @@ impl Snapshot {
     /// Only the sink causes [`Error::Io`].
     pub fn copy_to(&self, sink: &mut impl Sink<Error = io::Error>) -> Result<Contents, Error> {
         let mut contents = self.checkpoint.contents().clone();
-        if contents.format == Format::Inline {
-            let compacted = self.backup.control.compacted;
-            let mut build = BulkBuild::new(sink, compacted, self.checkpoint.settings());
-            build.add_all(&self.checkpoint)?;
-            return Ok(build.finish()?);
-        }
         for row in &mut contents.segments {
             let mut part = Part::segment(row);
             sink.append(row.number, &[])?;
@@ -141,9 +132,7 @@ impl Snapshot {
             row.offset = stored.offset;
         }
         self.checkpoint.check_values()?;
-        contents.format = Format::Current;
-        for (number, row) in contents.blocks.iter_mut().enumerate() {
-            *row = self.checkpoint.row_with_hash(number);
+        for row in &mut contents.blocks {
             let block = Part::block(row).next(&self.checkpoint)?.unwrap_or_default();
             let stored = sink.block(&block)?;
             row.file = stored.file;

@@ -582,13 +582,13 @@ pub(crate) fn manifest_file(path: &Path, number: u64) -> PathBuf {
 }
 
 pub(crate) fn read_manifest(fs: &dyn FileSystem, path: &Path) -> Result<Manifest, Error> {
-    let path = || path.to_owned();
-    let bytes = fs.read(&path()).map_err(|source| Error::Directory { path: path(), source })?;
+    use ManifestError::{Newer, Older};
+    let bytes = fs.read(path).map_err(Error::directory(path))?;
+    let path = path.to_owned();
     Manifest::decode(&bytes).map_err(|error| match error {
-        ManifestError::Newer { found } => {
-            Error::NewerFormat { path: path(), found, supported: Manifest::VERSION }
-        }
-        error => Error::Checkpoint { path: path(), why: error.to_string() },
+        Newer { found } => Error::NewerFormat { path, found, supported: Manifest::VERSION },
+        Older { found } => Error::OlderRelease { path, what: format!("the format {found}") },
+        error => Error::Checkpoint { path, why: error.to_string() },
     })
 }
 

@@ -37,7 +37,7 @@ impl Part {
     }
 
     pub fn block(row: &BlockRef) -> Part {
-        Part { expected_hash: row.hash, ..Part::new(row.file_id(), row.part(), row.crc) }
+        Part { expected_hash: Some(row.hash), ..Part::new(row.file_id(), row.part(), row.crc) }
     }
 
     pub fn segment(row: &SegmentRef) -> Part {

@@ -42,7 +42,7 @@ const ORIGINAL: &str = "etcd-original";
 ///
 /// # Errors
 /// - [`Error::Etcd`] if the etcd data cannot be converted, [`Error::Locked`] while etcd is
-///   using it, [`Error::IndexMemory`] or [`Error::Preview`]. Nothing has changed in these cases.
+///   using it, [`Error::IndexMemory`] or [`Error::OlderRelease`]. Nothing has changed in these cases.
 /// - [`Error::Directory`]. The next call resumes the conversion.
 pub fn convert(config: &Config) -> Result<(), Error> {
     let member = data_dir::member_dir(&config.data_dir)?;

@@ -5,7 +5,7 @@
 //! ```text
 //! cored: member
 //! format: 5                     see `format_version::IDENTITIES`
-//! release: 0.6                  of the binary that wrote the file; omitted before 0.5
+//! release: 0.7                  of the binary that wrote the file
 //! cluster: cdf818194e3a8c32     16 hexadecimal digits
 //! member: 8e9e05c52164694d      16 hexadecimal digits, never 0
 //! mark: 5be1f0c98d21a743        the random directory ID
@@ -36,12 +36,9 @@ use cored_wal::Owner;
 use crate::Error;
 use crate::file_system::FileSystem;
 
-/// The format that this release writes, and the latest that it reads.
-const FORMAT: u8 = Release::OLDEST.latest(IDENTITIES);
+/// This release writes the oldest format that it reads.
+const FORMAT_MIN: u32 = Release::OLDEST.latest(IDENTITIES) as u32;
 pub(super) const FORMAT_MAX: u32 = Release::OWN.latest(IDENTITIES) as u32;
-
-/// The oldest format that this release reads.
-const FORMAT_MIN: u32 = 5;
 
 pub const IDENTITY: &str = "identity";
 
@@ -100,7 +97,7 @@ fn encode(identity: &Identity) -> String {
     let checkpoint = if *checkpoint { "checkpoint: made\n" } else { "" };
     let release = Release::OWN;
     let text = format!(
-        "cored: member\nformat: {FORMAT}\nrelease: {release}\ncluster: {cluster:016x}\nmember: {member:016x}\n\
+        "cored: member\nformat: {FORMAT_MIN}\nrelease: {release}\ncluster: {cluster:016x}\nmember: {member:016x}\n\
          mark: {directory_id:016x}\nlanes: {lanes}\nlogs: {logs:?}\n{checkpoint}name: {}\n{members}{joined}{incarnation}",
         name.escape_default()
     );
@@ -129,7 +126,9 @@ pub fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Option<Identity
             return Err(Error::NewerFormat { path: file, found, supported: FORMAT_MAX });
         }
         Some(FORMAT_MIN..=FORMAT_MAX) => {}
-        Some(1..) => return Err(Error::Preview { path: path.to_owned() }),
+        Some(found @ 1..) => {
+            return Err(Error::OlderRelease { path: file, what: format!("the format {found}") });
+        }
         _ => return Err(not_ours("its identity has no format")),
     }
     decode(&text, line).map(Some).ok_or_else(|| not_ours("its identity is corrupt"))

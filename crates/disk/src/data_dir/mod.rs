@@ -19,7 +19,7 @@ use cored_engine::replay::{CheckpointState, InitialState};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
-use cored_store::mvcc::checkpoint::{Checkpoint, Format};
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::disk::direct::FileLock;
 use cored_wal::disk::is_full;
 
@@ -232,12 +232,12 @@ pub fn random() -> u64 {
 
 /// Returns the path of the `member` directory, which need not exist.
 ///
-/// Fails with [`Error::Preview`] for a format that is too old, including the layout of 0.1 and 0.2,
-/// which kept their files directly in the data directory. Fails with [`Error::NotOurs`] if
+/// Fails with [`Error::OlderRelease`] for a format that is too old, including the layout of 0.1 and
+/// 0.2, which kept their files directly in the data directory. Fails with [`Error::NotOurs`] if
 /// `data_dir` is itself a `member` directory.
 pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     let member = data_dir.join(MEMBER_DIR);
-    if let Err(too_old @ Error::Preview { .. }) = read_identity(&OsFileSystem, &member) {
+    if let Err(too_old @ Error::OlderRelease { .. }) = read_identity(&OsFileSystem, &member) {
         return Err(too_old);
     }
     let is_ours = |text: Vec<u8>| text.starts_with(b"cored: member\n");
@@ -248,12 +248,12 @@ pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     Err(if data_dir.join(DB).exists() {
         Error::NotOurs { path, why: "it is the `member` subdirectory of one".into() }
     } else {
-        Error::Preview { path }
+        Error::OlderRelease { path, what: "the layout of cored 0.1 and 0.2".into() }
     })
 }
 
-/// Fails with [`Error::OlderRelease`] if the directory's cluster version is older than
-/// [`Release::OLDEST`]. Changes nothing.
+/// Fails with [`Error::OlderRelease`] if the directory's cluster version or checkpoint is older than
+/// those of [`Release::OLDEST`]. Changes nothing.
 ///
 /// A cluster that has not logged a version yet is judged by the release that wrote the identity file.
 pub(crate) fn check_release(config: &Config) -> Result<(), Error> {
@@ -270,22 +270,21 @@ pub(crate) fn check_release(config: &Config) -> Result<(), Error> {
     let mut version = None;
     if let Some(number) = numbers.map_err(Error::directory(&directory))?.last() {
         let file = checkpoints::manifest_file(&directory, *number);
-        // Startup reports a corrupt manifest, with advice.
-        let Ok(manifest) = checkpoints::read_manifest(&OsFileSystem, &file) else { return Ok(()) };
-        version = last_version(&manifest.control);
-        if manifest.contents.format == Format::Inline {
-            return Err(Error::OlderRelease { path, found: version.unwrap_or_default().release });
+        match checkpoints::read_manifest(&OsFileSystem, &file) {
+            Ok(manifest) => version = last_version(&manifest.control),
+            Err(too_old @ Error::OlderRelease { .. }) => return Err(too_old),
+            // Startup reports a corrupt manifest, with advice.
+            Err(_) => return Ok(()),
         }
     }
     if !version.unwrap_or_default().release.is_supported() && !identity.logs.is_empty() {
         version = logs::cluster_version(&identity, &config.wal_dir)?.or(version);
     }
     let found = version.unwrap_or_default().release;
-    // Releases before 0.5 do not name themselves in the identity file.
-    if found.is_supported() || version.is_none() && writer.is_some() {
+    if found.is_supported() || version.is_none() && writer == Some(&Release::OLDEST.to_string()) {
         return Ok(());
     }
-    Err(Error::OlderRelease { path, found })
+    Err(Error::OlderRelease { path, what: format!("the cluster version {found}") })
 }
 
 /// Fails if `member` was meant to get data that it does not have, because it would start empty.

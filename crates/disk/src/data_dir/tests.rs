@@ -171,7 +171,7 @@ fn an_older_format_is_rejected_before_anything_is_written() {
     fs::write(member.join(IDENTITY), "cored: member\nformat: 4\n").expect("written");
     let failure = open(directory.path(), &[]).expect_err("too old");
     let text = failure.to_string();
-    assert!(text.contains("snapshot restore") && text.contains("--follow"), "{text}");
+    assert!(text.contains("Upgrade one release at a time"), "{text}");
     assert_eq!((failure.code(), fs::read_dir(&member).expect("it exists").count()), (16, 1));
 }
 
@@ -209,7 +209,9 @@ fn a_corrupt_identity_file_is_never_accepted() {
                     fs::write(&path, &good).expect("written");
                     assert_eq!(Some(found), read_identity(&OsFileSystem, &member).expect("good"));
                 }
-                Err(Error::NotOurs { .. } | Error::NewerFormat { .. } | Error::Preview { .. }) => {}
+                Err(
+                    Error::NotOurs { .. } | Error::NewerFormat { .. } | Error::OlderRelease { .. },
+                ) => {}
                 Err(other) => panic!("byte {at}: {other}"),
             }
         }

@@ -8,7 +8,7 @@
 //! offset  size  field, little-endian
 //!      0     8  magic       "coredman"
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
-//!     12     4  version     4; see `Format` for the older versions
+//!     12     4  version     4
 //!     16     8  bytes       size of the whole manifest
 //!     24     8  number      increases with each checkpoint
 //!     32     8  cluster     the cluster ID
@@ -19,9 +19,8 @@
 //!                           entry that the checkpoint contains
 //!      .     …  control     length (4), then the redo records that rebuild the control state
 //!      .     …  blocks      count (4), then the block entries, in key order
-//!      .     8  others      the number of control records up to the checkpoint's position;
-//!                           from version 2 on
-//!      .     …  segments    count (4), then the segment entries; from version 3 on
+//!      .     8  others      the number of control records up to the checkpoint's position
+//!      .     …  segments    count (4), then the segment entries
 //! ```
 //!
 //! A block entry:
@@ -29,7 +28,7 @@
 //! ```text
 //!  size  field
 //! 2 × 8  file, offset
-//!     8  hash; from version 4 on
+//!     8  hash
 //! 2 × 4  length, crc32c
 //! 4 × 4  the numbers of keys, live keys, versions and leased keys
 //!     8  size of the keys and values in bytes
@@ -44,14 +43,14 @@
 //! ```text
 //!  size  field
 //!     4  number by which this member's blocks refer to the segment
-//!     8  ID that identifies the segment across members, or 0 if it has none; from version 4 on
+//!     8  ID that identifies the segment across members, or 0 if it has none
 //! 2 × 8  file, offset
 //! 2 × 4  length, crc32c
 //! ```
 
 use bytes::{BufMut, Bytes};
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, LongKey, SegmentId, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, LongKey, SegmentId, SegmentRef};
 use cored_store::redo::{Control, Reader, Record, RecordRef};
 use cored_store::types::{Position, Revision};
 
@@ -66,8 +65,8 @@ const COVERED_FROM: usize = 12;
 const BYTES_AT: usize = 16;
 const HEAD_BYTES: usize = 24;
 /// The smallest encoded sizes of a block entry and a segment entry.
-const BLOCK_BYTES: usize = 76;
-const SEGMENT_BYTES: usize = 28;
+const BLOCK_BYTES: usize = 84;
+const SEGMENT_BYTES: usize = 36;
 /// Takes the place of a first key's length if a [`LongKey`] follows.
 const LONG_KEY: u32 = u32::MAX;
 
@@ -102,6 +101,13 @@ pub enum ManifestError {
     Foreign,
     #[error("format {found} is newer than this release supports (up to {latest})", latest = Manifest::VERSION)]
     Newer { found: u32 },
+    #[error(
+        "format {found} is older than this release supports. Restore it with coredctl {oldest} if it \
+         is a backup, start cored {oldest} on the data, and run `coredctl defrag`. This release reads \
+         that member's checkpoints and backups",
+        oldest = Release::OLDEST
+    )]
+    Older { found: u32 },
     /// The checksum or the length is wrong.
     #[error("it is corrupt: {0}")]
     Corrupt(&'static str),
@@ -138,8 +144,7 @@ impl Manifest {
             Vec::with_capacity(HEAD_BYTES + 256 + self.control.len() + entries * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);
         out.put_u32_le(0);
-        let format = self.contents.format;
-        out.put_u32_le(format as u32);
+        out.put_u32_le(Manifest::VERSION);
         out.put_u64_le(0);
         out.put_u64_le(self.number);
         out.put_u64_le(self.cluster);
@@ -154,14 +159,12 @@ impl Manifest {
         put_string(&mut out, &self.control);
         out.put_u32_le(count(self.contents.blocks.len()));
         for block in &self.contents.blocks {
-            put_block(&mut out, block, format);
+            put_block(&mut out, block);
         }
         out.put_u64_le(self.others);
-        if format != Format::Inline {
-            out.put_u32_le(count(self.contents.segments.len()));
-            for segment in &self.contents.segments {
-                put_segment(&mut out, segment, format);
-            }
+        out.put_u32_le(count(self.contents.segments.len()));
+        for segment in &self.contents.segments {
+            put_segment(&mut out, segment);
         }
         let bytes = out.len() as u64;
         out[BYTES_AT..BYTES_AT + 8].copy_from_slice(&bytes.to_le_bytes());
@@ -190,15 +193,13 @@ impl Manifest {
         if version > Release::own().latest(MANIFESTS).into() {
             return Err(ManifestError::Newer { found: version });
         }
+        if version < Release::OLDEST.latest(MANIFESTS).into() {
+            return Err(ManifestError::Older { found: version });
+        }
         if len != bytes.len() as u64 {
             return Err(ManifestError::Corrupt("its length is wrong"));
         }
         let mut reader = coding::Reader::new(&bytes[HEAD_BYTES..]);
-        let format = match version {
-            ..=2 => Format::Inline,
-            3 => Format::Anonymous,
-            4.. => Format::Current,
-        };
         let mut manifest = Manifest {
             number: reader.u64()?,
             cluster: reader.u64()?,
@@ -208,16 +209,12 @@ impl Manifest {
             cuts: reader.many(16, |r| Ok(Cut { index: r.u64()?, term: r.u64()? }))?,
             control: Bytes::copy_from_slice(reader.string()?),
             contents: Contents {
-                blocks: reader.many(BLOCK_BYTES, |reader| read_block(reader, format))?,
+                blocks: reader.many(BLOCK_BYTES, read_block)?,
                 segments: Vec::new(),
-                format,
             },
-            others: if version > 1 { reader.u64()? } else { 0 },
+            others: reader.u64()?,
         };
-        if format != Format::Inline {
-            manifest.contents.segments =
-                reader.many(SEGMENT_BYTES, |reader| read_segment(reader, format))?;
-        }
+        manifest.contents.segments = reader.many(SEGMENT_BYTES, read_segment)?;
         reader.end()?;
         Ok(manifest)
     }
@@ -236,24 +233,19 @@ pub fn last_version(records: &[u8]) -> Option<ClusterVersion> {
     last
 }
 
-fn put_segment(out: &mut Vec<u8>, segment: &SegmentRef, format: Format) {
+fn put_segment(out: &mut Vec<u8>, segment: &SegmentRef) {
     out.put_u32_le(segment.number);
-    if format == Format::Current {
-        out.put_u64_le(SegmentId::encode(segment.id));
-    }
+    out.put_u64_le(SegmentId::encode(segment.id));
     out.put_u64_le(segment.file);
     out.put_u64_le(segment.offset);
     out.put_u32_le(segment.len);
     out.put_u32_le(segment.crc);
 }
 
-fn read_segment(
-    reader: &mut coding::Reader<'_>,
-    format: Format,
-) -> Result<SegmentRef, DecodeError> {
+fn read_segment(reader: &mut coding::Reader<'_>) -> Result<SegmentRef, DecodeError> {
     Ok(SegmentRef {
         number: reader.u32()?,
-        id: if format == Format::Current { SegmentId::decode(reader.u64()?) } else { None },
+        id: SegmentId::decode(reader.u64()?),
         file: reader.u64()?,
         offset: reader.u64()?,
         len: reader.u32()?,
@@ -265,12 +257,10 @@ fn count(len: usize) -> u32 {
     u32::try_from(len).expect("lane and block counts fit in a u32")
 }
 
-fn put_block(out: &mut Vec<u8>, block: &BlockRef, format: Format) {
+fn put_block(out: &mut Vec<u8>, block: &BlockRef) {
     out.put_u64_le(block.file);
     out.put_u64_le(block.offset);
-    if format == Format::Current {
-        out.put_u64_le(block.hash.expect("every block of the current format has a hash"));
-    }
+    out.put_u64_le(block.hash);
     for number in [block.len, block.crc, block.keys, block.live, block.versions, block.leased] {
         out.put_u32_le(number);
     }
@@ -288,11 +278,11 @@ fn put_block(out: &mut Vec<u8>, block: &BlockRef, format: Format) {
     }
 }
 
-fn read_block(reader: &mut coding::Reader<'_>, format: Format) -> Result<BlockRef, DecodeError> {
+fn read_block(reader: &mut coding::Reader<'_>) -> Result<BlockRef, DecodeError> {
     let mut block = BlockRef {
         file: reader.u64()?,
         offset: reader.u64()?,
-        hash: if format == Format::Current { Some(reader.u64()?) } else { None },
+        hash: reader.u64()?,
         len: reader.u32()?,
         crc: reader.u32()?,
         keys: reader.u32()?,

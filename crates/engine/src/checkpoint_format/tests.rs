@@ -1,4 +1,4 @@
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, SegmentId, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, SegmentId, SegmentRef};
 use cored_store::types::Revision;
 
 use super::{Manifest, ManifestError, Snapshot};
@@ -10,7 +10,7 @@ fn manifest() -> Manifest {
         offset: 4096,
         len: 70_000,
         crc: 0xdead_beef,
-        hash: Some(0xfeed),
+        hash: 0xfeed,
         first_key: first_key.to_vec().into(),
         long_key: None,
         keys: 10,
@@ -41,7 +41,6 @@ fn manifest() -> Manifest {
                 len: 5_000,
                 crc: 8,
             }],
-            format: Format::Current,
         },
     }
 }
@@ -50,8 +49,6 @@ fn manifest() -> Manifest {
 fn a_manifest_round_trips() {
     let mut manifest = manifest();
     assert_eq!(Manifest::decode(&manifest.encode()).as_ref(), Ok(&manifest));
-    manifest.contents.format = Format::Anonymous;
-    manifest.contents.blocks.iter_mut().for_each(|block| block.hash = None);
     manifest.contents.segments.iter_mut().for_each(|segment| segment.id = None);
     assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
     let empty = Manifest::default();
@@ -74,12 +71,16 @@ fn bit_flips_and_truncation_are_detected() {
 }
 
 #[test]
-fn a_newer_format_is_reported_with_its_version() {
-    let mut bytes = manifest().encode();
-    bytes[12] = 9;
-    let crc = crc32c::crc32c(&bytes[12..]);
-    bytes[8..12].copy_from_slice(&crc.to_le_bytes());
-    assert_eq!(Manifest::decode(&bytes), Err(ManifestError::Newer { found: 9 }));
+fn another_format_is_reported_with_its_version() {
+    let decode = |version| {
+        let mut bytes = manifest().encode();
+        bytes[12] = version;
+        let crc = crc32c::crc32c(&bytes[12..]);
+        bytes[8..12].copy_from_slice(&crc.to_le_bytes());
+        Manifest::decode(&bytes)
+    };
+    assert_eq!(decode(9), Err(ManifestError::Newer { found: 9 }));
+    assert_eq!(decode(3), Err(ManifestError::Older { found: 3 }));
     assert_eq!(Manifest::decode(b"something else"), Err(ManifestError::Foreign));
 }
 

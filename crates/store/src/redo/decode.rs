@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::fields::{DecodeError, Field, Reader, Tagged};
 use super::{
-    Change, Configuration, Control, DELETE, MEMBERS, MEMBERS_WITH_IDS, OLD_EPOCH, OTHERS, PART,
-    PUT, Part, REVOKE, Record, WRITE, Write, standby,
+    Change, Configuration, Control, DELETE, MEMBERS, MEMBERS_WITH_IDS, OTHERS, PART, PUT, Part,
+    REVOKE, Record, WRITE, Write, standby,
 };
 use crate::format_version::{RECORDS, Release};
 use crate::types::{LeaseId, Position, Revision};
@@ -201,13 +201,6 @@ impl<'a> Reader<'a> {
     }
 
     fn control(&mut self, tag: u8) -> Result<Control, DecodeError> {
-        if tag == OLD_EPOCH {
-            // Only backups from before release 0.3 have this record. A restore needs none of its
-            // fields, so they are skipped.
-            let _resume = Revision::get(self)?;
-            let _barriers = Vec::<(u64, u64)>::get(self)?;
-            return Ok(Control::NoOp);
-        }
         let control = Control::get_fields(tag, self)?;
         // Release 0.4 logs a standby's changes as alarm records and member records.
         if let Some(change) = standby::from_old_record(&control) {

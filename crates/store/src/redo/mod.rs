@@ -187,12 +187,9 @@ crate::fields! {
     Epoch { number, resume, barriers }
 }
 
-// Record tags. Those of the control records are in `control.rs`.
+// Record tags. Those of the control records are in `control.rs`. Tag 8 is retired.
 const WRITE: u8 = 1;
 const REVOKE: u8 = 2;
-/// The tag of the epoch record before release 0.3. It is still decoded, because backups of those
-/// releases contain it.
-const OLD_EPOCH: u8 = 8;
 const MEMBERS: u8 = 12;
 const MEMBERS_WITH_IDS: u8 = 13;
 const PART: u8 = 15;

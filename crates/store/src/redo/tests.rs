@@ -69,16 +69,6 @@ fn owned(seen: RecordRef<'_>) -> Record {
     }
 }
 
-/// The bytes of an epoch record and a compaction in a backup of release 0.2.
-#[test]
-fn control_records_of_earlier_releases_can_be_read() {
-    let records = records_in(&[8, 3, 9, 1, 5, 3, 5, 9, 7]).map(|record| match record {
-        RecordRef::Other(Record::Control { control, .. }) => control,
-        other => panic!("{other}"),
-    });
-    assert_eq!(records.collect::<Vec<_>>(), [Control::NoOp, Control::Compact(Revision(7))]);
-}
-
 #[test]
 fn a_standbys_state_is_decoded_from_the_records_of_0_5_without_a_cluster_version() {
     let alarm = |on| Control::Alarm { member: 0, alarm: -2_147_483_647, on };

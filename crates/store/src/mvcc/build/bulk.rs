@@ -1,14 +1,13 @@
 //! Builds a checkpoint from scratch, from a stream of sorted keys: for example to restore a backup
-//! of etcd, or one in the old `Format::Inline`, which has no segments. Unlike other builds,
-//! it writes the values in key order, because sorting them by revision would take memory
-//! for every value.
+//! of etcd. Unlike other builds, it writes the values in key order, because sorting them by revision
+//! would take memory for every value.
 
-use super::super::checkpoint::{Checkpoint, Contents, Format, ValueSettings};
+use super::super::checkpoint::{Contents, ValueSettings};
 use super::super::value::Value;
 use super::super::version::VersionRef;
 use super::segments::SegmentWriter;
 use super::{Builder, Sink, is_garbage, with_next};
-use crate::types::{KeyRange, Revision};
+use crate::types::Revision;
 
 pub struct BulkBuild<'s, S> {
     blocks: Builder<'s, S>,
@@ -57,18 +56,8 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
         self.blocks.end_key()
     }
 
-    /// Adds all keys of a checkpoint that has the format [`Format::Inline`].
-    pub fn add_all(&mut self, checkpoint: &Checkpoint) -> Result<(), S::Error> {
-        let mut cursor = checkpoint.cursor(&KeyRange::all());
-        while let Some(key) = cursor.peek() {
-            self.add_each(key.key(), key.versions())?;
-            cursor.advance();
-        }
-        Ok(())
-    }
-
     pub fn finish(self) -> Result<Contents, S::Error> {
         let segments = self.segments.finish(self.blocks.sink)?;
-        Ok(Contents { blocks: self.blocks.finish()?, segments, format: Format::Current })
+        Ok(Contents { blocks: self.blocks.finish()?, segments })
     }
 }

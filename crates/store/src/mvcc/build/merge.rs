@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 
 use super::super::checkpoint::{
-    Checkpoint, Contents, FileId, Format, SegmentRef, SegmentUse, ValueSettings,
+    Checkpoint, Contents, FileId, SegmentRef, SegmentUse, ValueSettings,
 };
 use super::super::layer::{Layer, LayerCursor};
 use super::super::slots::KeyEntry;
@@ -126,7 +126,7 @@ impl<'a> Build<'a> {
         let segments = old_segments.iter().copied().chain(new_segments).filter(is_used);
         let mut segments: Vec<SegmentRef> = segments.collect();
         segments.sort_by_key(|segment| segment.number);
-        Ok(Contents { blocks: merge.builder.finish()?, segments, format: Format::Current })
+        Ok(Contents { blocks: merge.builder.finish()?, segments })
     }
 
     /// Writes the values that now belong in segments, in revision order, and returns their count
@@ -253,7 +253,7 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
 
     fn reuse(&mut self, checkpoint: &Checkpoint, number: usize) -> Result<(), S::Error> {
         self.moves.used.extend(checkpoint.segments_of(number));
-        self.builder.reuse(checkpoint.row_with_hash(number))
+        self.builder.reuse(checkpoint.blocks()[number].clone())
     }
 
     /// Adds the checkpoint's keys in `range`, merged with the layers' keys up to the end of the

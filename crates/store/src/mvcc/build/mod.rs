@@ -273,7 +273,7 @@ impl<'s, S: Sink> Builder<'s, S> {
             offset,
             len: u32::try_from(bytes.len()).expect("a block is far below 4 GiB"),
             crc: crc32c::crc32c(&bytes),
-            hash: Some(BlockRef::hash_of(&bytes)),
+            hash: BlockRef::hash_of(&bytes),
             first_key,
             long_key,
             keys: stats.keys,

@@ -45,7 +45,7 @@ impl LoadedBlock {
             history: if has_history { Some(Arc::new(PackedHistory::of(block))) } else { None },
             stored: stored.into_iter().collect(),
             live_key_bytes: block.live_key_bytes(),
-            hash: row.hash.unwrap_or_else(|| BlockRef::hash_of(archive.bytes())),
+            hash: row.hash,
             latest: if has_history { block.without_history() } else { archive },
         })
     }

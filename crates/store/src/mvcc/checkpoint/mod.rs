@@ -34,7 +34,7 @@ pub use files::{
     read as read_file,
 };
 pub use history::{History, HistoryMerge};
-pub use open::{CheckpointLoader, Contents, Format, ValueSettings};
+pub use open::{CheckpointLoader, Contents, ValueSettings};
 pub use row::{BlockRef, LongKey};
 pub use values::{Readahead, ValueReader};
 

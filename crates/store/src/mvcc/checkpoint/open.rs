@@ -22,21 +22,6 @@ pub struct Contents {
     pub blocks: Vec<BlockRef>,
     /// In ascending order of their numbers.
     pub segments: Vec<SegmentRef>,
-    pub format: Format,
-}
-
-/// The format of a checkpoint. Its discriminant is the version of the manifest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Format {
-    /// All values are in the blocks. Only backups from before release 0.4 have this format, and a
-    /// restore [converts](crate::mvcc::build::BulkBuild) them.
-    Inline = 2,
-    /// The files are the same as in the current format, but the manifest omits the IDs of segments
-    /// and the hashes of blocks. No build yields this format. Backups of 0.4 have it, and so do the
-    /// checkpoints that 0.5 creates before its cluster has the version 0.5.
-    Anonymous = 3,
-    #[default]
-    Current = 4,
 }
 
 /// How a member stores values.

@@ -30,9 +30,8 @@ pub struct BlockRef {
     /// CRC-32C of the block.
     pub crc: u32,
     /// The block's [hash](BlockRef::hash_of). The CRC alone is not enough: it stays the same if two
-    /// values of equal length are swapped, provided that each ends in its own CRC. `None` in the
-    /// older formats.
-    pub hash: Option<u64>,
+    /// values of equal length are swapped, provided that each ends in its own CRC.
+    pub hash: u64,
     /// The lowest key in the block. Blocks that share one key's versions have the same first key.
     ///
     /// If `long_key` is set, this field is empty until the block is loaded.
@@ -88,8 +87,7 @@ impl BlockRef {
 
     /// Whether `block` has the checksums of this descriptor.
     pub fn matches(&self, block: &[u8]) -> bool {
-        crc32c::crc32c(block) == self.crc
-            && self.hash.is_none_or(|hash| hash == Self::hash_of(block))
+        crc32c::crc32c(block) == self.crc && Self::hash_of(block) == self.hash
     }
 
     /// Estimates the bytes of the block that belong to deleted keys, assuming keys of equal size.

@@ -16,11 +16,11 @@ use super::super::cache::ValueCache;
 use super::super::stored_value::{StoredValue, ValueId};
 use super::super::value::Place;
 use super::super::version::VersionRef;
+use super::Checkpoint;
 use super::block::SegmentUse;
 use super::files::{
     self, CheckpointFile, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef,
 };
-use super::{BlockRef, Checkpoint};
 use crate::types::Revision;
 
 /// A reader tracks this many interleaved runs. A *run* is a series of reads at nearby, ascending
@@ -302,14 +302,6 @@ impl Checkpoint {
         let stored = file.get(part.start as usize..).unwrap_or_default();
         let corrupt = Corruption { file: name, offset: part.start, why: CorruptionKind::Checksum };
         self.segments[&value.place.segment].verify(value, stored).ok_or(corrupt)
-    }
-
-    /// The descriptor of a block, including its hash even if the manifest omits it, as the older
-    /// formats do.
-    pub fn row_with_hash(&self, block: usize) -> BlockRef {
-        let mut row = self.contents.blocks[block].clone();
-        row.hash.get_or_insert(self.loaded[block].hash);
-        row
     }
 
     #[cfg(test)]

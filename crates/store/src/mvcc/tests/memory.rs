@@ -20,7 +20,7 @@ use crate::types::Revision;
 /// The latest checkpoint with its files, and the options for the next build.
 pub(in crate::mvcc) struct Checkpoints {
     pub settings: ValueSettings,
-    /// Whether the manifest has the anonymous format.
+    /// Whether the segments have no IDs, like those of release 0.4.
     pub omits_ids: bool,
     pub cleaning: Cleaning,
     pub disk: Disk,
@@ -110,8 +110,6 @@ impl Checkpoints {
         let contents = Build { cleaning: self.cleaning, ..build }.run(&mut self.disk);
         let mut contents = contents.expect("the data to rewrite is intact");
         if self.omits_ids {
-            contents.format = super::super::checkpoint::Format::Anonymous;
-            contents.blocks.iter_mut().for_each(|block| block.hash = None);
             contents.segments.iter_mut().for_each(|segment| segment.id = None);
         }
         contents

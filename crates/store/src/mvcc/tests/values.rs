@@ -170,7 +170,7 @@ fn defragmenting_needs_room_for_one_segment_and_every_step_frees_some() {
 }
 
 #[test]
-fn a_build_on_an_anonymous_checkpoint_gives_its_segments_ids() {
+fn a_build_rewrites_the_segments_that_have_no_id() {
     let mut member = Member::new(0, 0..30);
     let before = member.history();
     member.checkpoint();
@@ -183,7 +183,6 @@ fn a_build_on_an_anonymous_checkpoint_gives_its_segments_ids() {
     member.checkpoints.omits_ids = false;
     member.checkpoint();
     assert!(member.history() == before && has_ids(&member));
-    assert!(member.built().blocks().iter().all(|row| row.hash.is_some()));
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn load(
 
 fn set_checksums(row: &mut BlockRef, block: &[u8]) {
     row.crc = crc32c::crc32c(block);
-    row.hash = Some(BlockRef::hash_of(block));
+    row.hash = BlockRef::hash_of(block);
 }
 
 fn some_keys(model: &Model) -> Vec<Vec<u8>> {
