@@ -35,7 +35,7 @@ pub fn has_checksum(bytes: u64) -> bool {
 /// Writes a backup to `file` and verifies its checksum. Returns the server's storage version, which
 /// is empty for older servers. On error, `file` may hold a partial backup.
 ///
-/// `format` is only a preference: etcd always sends its own format, and cored 0.2 its native one.
+/// `format` is only a preference: etcd always sends its own format.
 /// `progress` gets the bytes received so far, and the expected total.
 pub async fn download(
     client: &Client,

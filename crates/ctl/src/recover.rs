@@ -232,9 +232,9 @@ async fn compare_running(context: &Context) -> Outcome {
     ))
 }
 
-/// From 0.6 on, `raftIndex` includes the revision, which says nothing about the length of the logs.
+/// cored's `raftIndex` includes the revision, which says nothing about the length of the logs.
 fn log_entries(status: &StatusResponse) -> u64 {
-    if status.cored_version.is_empty() || status.cored_version.starts_with("0.5.") {
+    if status.cored_version.is_empty() {
         return status.raft_index;
     }
     status.raft_index.saturating_sub(status.header.unwrap_or_default().revision.cast_unsigned())

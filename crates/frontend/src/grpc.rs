@@ -127,7 +127,7 @@ pub(super) fn identities<C: Service>(
         ClusterIdentity { cluster_id: u64::MAX, incarnation: u64::MAX };
     let expected = ClusterIdentity::from_metadata(request.get(CLUSTER_METADATA)?);
     let expected = expected.unwrap_or(NO_CLUSTER);
-    Some((expected, front.calls.stated_identity(expected)))
+    Some((expected, front.calls.stated_identity()))
 }
 
 /// Returns a header's value, truncated to `TEXT_BYTES_MAX`. Error responses echo the value, so with

@@ -201,12 +201,12 @@ pub trait Service: 'static {
     ) -> impl Future<Output = Option<Page>> + 'static;
 
     /// See [`Api::stated_identity`].
-    fn stated_identity(&self, expected: ClusterIdentity) -> ClusterIdentity;
+    fn stated_identity(&self) -> ClusterIdentity;
 }
 
 impl Service for Api {
-    fn stated_identity(&self, expected: ClusterIdentity) -> ClusterIdentity {
-        Api::stated_identity(self, expected)
+    fn stated_identity(&self) -> ClusterIdentity {
+        Api::stated_identity(self)
     }
 
     #[inline]

@@ -38,7 +38,6 @@ pub const CORES_MAX: u16 = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A connection of this core, which is its only sender. A reply that says nothing has core 0.
-    /// Those of 0.5 can have 1 or 2, on which its applicants would bootstrap.
     Core(u16),
     /// Copies a checkpoint.
     Checkpoint,
@@ -317,12 +316,9 @@ impl Hello {
     }
 
     /// Whether the sender's membership is newer than that of `other`. Both sides reach the same result,
-    /// which is right unless one has missed 2²² changes. Release 0.5 knows no cycle.
+    /// which is right unless one has missed 2²² changes.
     pub(super) fn has_newer_list(&self, other: &Hello) -> bool {
-        let is_in_cycle = |hello: &Hello| {
-            hello.list >= LIST_CYCLE && Release::from_number(hello.latest).cycles_list_numbers()
-        };
-        if is_in_cycle(self) && is_in_cycle(other) {
+        if self.list >= LIST_CYCLE && other.list >= LIST_CYCLE {
             (1..LIST_CYCLE / 2).contains(&(self.list.wrapping_sub(other.list) % LIST_CYCLE))
         } else {
             self.list > other.list

@@ -17,7 +17,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::redo::Configuration;
 
-use super::hello::{Hello, Kind, Rejection};
+use super::hello::{Hello, Kind};
 use super::{Applicant, ClusterInfo};
 
 /// What the process at a member's address replies to a [`Kind::Join`] hello.
@@ -66,15 +66,13 @@ cored_store::variants!(InitError { 0 Exists(why), 1 Pending(why), 2 Rejected(why
 impl PeerState {
     /// `info` is what follows the reply, unless that is an applicant's.
     pub fn of(reply: &Hello, info: Option<ClusterInfo>) -> PeerState {
-        let unknown = |why: &str| PeerState::Unknown(why.to_owned());
         match (reply.kind, info) {
             (Kind::Empty, _) => PeerState::Empty { cluster: reply.cluster, member: reply.from },
             (Kind::Used, _) => PeerState::Used,
-            (Kind::Dialed, _) => unknown("is being dialed by a member of an existing cluster"),
-            (Kind::Starting, _) => PeerState::Starting,
-            _ if reply.verdict() == Err(Rejection::Applicant) => {
-                unknown("runs a release that has no `cluster init`")
+            (Kind::Dialed, _) => {
+                PeerState::Unknown("is being dialed by a member of an existing cluster".into())
             }
+            (Kind::Starting, _) => PeerState::Starting,
             (Kind::InTermZero, Some(info)) => PeerState::Early { term: 0, info },
             (Kind::InTermOne, Some(info)) => PeerState::Early { term: 1, info },
             _ => PeerState::Member { cluster: reply.cluster },
@@ -212,12 +210,5 @@ mod tests {
             assert_eq!(decide(Some(first_term)), Ok(InitAction::Join(first("a", token), 4)));
             assert!(matches!(decide(Some(first_term + 1)), Err(InitError::Exists(_))));
         }
-    }
-
-    #[test]
-    fn an_applicant_of_0_5_is_not_taken_for_an_empty_one() {
-        let hello = Hello::of(&first("b", ""), 0, 0).with_verdict(Err(Rejection::Applicant));
-        let other = PeerState::of(&Hello { kind: Kind::Core(1), ..hello }, None);
-        assert!(matches!(decide("a", other), Err(InitError::Pending(_))));
     }
 }

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use cored_config::tls::Tls;
 use cored_handshake::{CORES_MAX, Hello, Kind, Rejection};
 use cored_proto::etcdserverpb as pb;
-use cored_store::format_version::Release;
 
 use super::dial::connect;
 use super::error::{Cause, Error};
@@ -49,8 +48,6 @@ pub(super) struct Connector {
     /// When to open a [spare](super::spare), unless there is one or a dial for it.
     next_spare: Option<Instant>,
     waiting_spare: Option<WaitingSpare>,
-    /// The peer's release, as of the latest handshake.
-    release: Release,
 }
 
 /// What the threads of all dials to one peer share.
@@ -96,7 +93,6 @@ impl Connector {
             wait: WAIT_MIN,
             next_spare: Some(Instant::now()),
             waiting_spare: None,
-            release: Release::OLDEST,
         };
         (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
     }
@@ -142,8 +138,8 @@ impl Connector {
             let dials_max = if self.dialer.addresses.failure().is_some() { 1 } else { DIALS_MAX };
             return (self.dials < dials_max).then_some((Kind::Core(core), self.next_dial));
         }
-        // The spare comes last, because only a handshake shows that the peer's release knows it.
-        if self.dials > 0 || !self.release.has_spare_connections() {
+        // The spare comes last, because the peer can do without it.
+        if self.dials > 0 {
             return None;
         }
         Some((Kind::Spare, self.next_spare?))
@@ -185,9 +181,8 @@ impl Connector {
             ConnectorEvent::Ended(core) => self.missing.extend([core]),
             // The peer has just started, so skip the backoff.
             ConnectorEvent::Reachable => self.next_dial = Instant::now(),
-            ConnectorEvent::Dialed(core, Ok(release)) => {
+            ConnectorEvent::Dialed(core, Ok(())) => {
                 self.dials -= 1;
-                self.release = release;
                 self.wait = WAIT_MIN;
                 *self.dialer.addresses.failure() = None;
                 self.closed_once.remove(&core);
@@ -246,14 +241,14 @@ impl Connector {
 }
 
 impl Dialer {
-    /// Hands a new connection to its core, and returns the peer's release.
-    fn open_for_core(&self, core: u16) -> Result<Release, Error> {
+    /// Hands a new connection to its core.
+    fn open_for_core(&self, core: u16) -> Result<(), Error> {
         let own = self.list.greeter().hello(self.to, Kind::Core(core));
         let (mut connection, theirs) = self.spare().connect_or(&own, || self.dial(&own))?;
         self.conclude(&mut connection, own, theirs)?;
         connection.prepare_for_core()?;
         self.events.push(core % CORES_MAX, Event::Connected(self.to, core, connection));
-        Ok(Release::from_number(theirs.latest))
+        Ok(())
     }
 
     /// Opens a spare connection, and serves the peer if it takes that.

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
-use cored_store::format_version::Release;
 
 use super::error::Error;
 use super::spare::Spare;
@@ -31,7 +30,7 @@ pub(super) enum ConnectorEvent {
     /// The peer has connected to us, so it is reachable.
     Reachable,
     /// The dial for this value of `Hello::core` is over.
-    Dialed(u16, Result<Release, Error>),
+    Dialed(u16, Result<(), Error>),
     /// Our spare connection is open, and a thread waits on this socket.
     SpareOpened(WaitingSpare),
     /// The peer has taken our spare connection.

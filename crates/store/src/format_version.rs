@@ -15,45 +15,40 @@ thread_local!(static RUNNING: Cell<Release> = const { Cell::new(Release::OWN) })
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Release(u16);
 
-const V0_1: Release = Release::new(0, 1);
-const V0_2: Release = Release::new(0, 2);
-const V0_3: Release = Release::new(0, 3);
-const V0_4: Release = Release::new(0, 4);
-const V0_5: Release = Release::new(0, 5);
 const V0_6: Release = Release::new(0, 6);
 const V0_7: Release = Release::new(0, 7);
 
-/// The history of one kind of format: each release that extended it, paired with the highest tag or
-/// version number that the release can read.
+/// The history of one kind of format, from [`Release::OLDEST`] on: each release that extended it,
+/// paired with the highest tag or version number that the release can read.
 pub type Formats = &'static [(Release, u8)];
 
 /// The tags of log records: writes, control records and memberships (the module `redo`).
-pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23), (V0_6, 25)];
+pub const RECORDS: Formats = &[(V0_6, 25)];
 
 /// Peer message tags (the engine's `codec`).
-pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13), (V0_5, 16)];
+pub const MESSAGES: Formats = &[(V0_6, 16)];
 
 /// Request tags in peer messages.
-pub const REQUESTS: Formats = &[(V0_2, 24), (V0_3, 25), (V0_5, 28)];
+pub const REQUESTS: Formats = &[(V0_6, 28)];
 
 /// Reply tags in peer messages.
-pub const REPLIES: Formats = &[(V0_2, 13)];
+pub const REPLIES: Formats = &[(V0_6, 13)];
 
 /// Error codes in peer replies.
-pub const ERRORS: Formats = &[(V0_3, 40)];
+pub const ERRORS: Formats = &[(V0_6, 40)];
 
-/// Versions of the checkpoint manifest. See `mvcc::checkpoint::Format`.
-pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3), (V0_5, 4)];
+/// Versions of the checkpoint manifest.
+pub const MANIFESTS: Formats = &[(V0_6, 4)];
 
 /// Versions of the data directory's `identity` file. A member writes this file before it knows the
 /// cluster version, so every release that can be in the cluster must be able to read it.
-pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 5)];
+pub const IDENTITIES: Formats = &[(V0_6, 5)];
 
 impl Release {
     pub const OWN: Release = V0_7;
 
-    /// The oldest release whose members can be in a cluster with members of this release. Backups
-    /// from older releases can still be restored.
+    /// The oldest release whose members can be in a cluster with members of this release, and whose
+    /// formats this release reads.
     pub const OLDEST: Release = V0_6;
 
     /// All releases that can be in a cluster, oldest first.
@@ -105,32 +100,6 @@ impl Release {
         self >= Release::OLDEST
     }
 
-    /// Whether a member of this release accepts a spare connection.
-    pub fn has_spare_connections(self) -> bool {
-        self >= V0_6
-    }
-
-    /// Whether this release knows the record of a cluster's origin.
-    pub fn has_origin(self) -> bool {
-        self >= V0_6
-    }
-
-    /// Whether this release knows the record that drops the names of former members.
-    pub fn forgets_members(self) -> bool {
-        self >= V0_6
-    }
-
-    /// Whether the membership version in this release's hello wraps around. That of 0.5 saturates.
-    pub fn cycles_list_numbers(self) -> bool {
-        self >= V0_6
-    }
-
-    /// Whether a cluster of this version tells clients its incarnation ID. They then require it from
-    /// every member, and those of 0.5 do not state it.
-    pub fn states_incarnation(self) -> bool {
-        self != V0_5
-    }
-
     /// The highest tag or version number in `formats` that this release knows, or 0 if there is
     /// none.
     pub const fn latest(self, formats: Formats) -> u8 {
@@ -158,7 +127,7 @@ impl Release {
 /// `OLDEST`, members then write the formats of `OLDEST`, which every member can read.
 impl Default for Release {
     fn default() -> Release {
-        V0_3
+        Release::new(0, 3)
     }
 }
 
@@ -205,8 +174,9 @@ mod tests {
 
     #[test]
     fn a_release_knows_its_formats_and_older_ones() {
-        assert_eq!((V0_1.latest(RECORDS), V0_2.latest(RECORDS)), (10, 14));
-        assert_eq!((V0_1.latest(MESSAGES), V0_2.latest(MANIFESTS)), (0, 1));
+        let extended: Formats = &[(V0_6, 3), (V0_7, 5)];
+        assert_eq!([Release::default(), V0_6, V0_7].map(|it| it.latest(extended)), [0, 3, 5]);
+        assert!(V0_7.knows(extended, 5) && !V0_6.knows(extended, 4));
         assert!(V0_6.knows(RECORDS, 25) && !V0_6.knows(RECORDS, 26));
         assert!(Release::default().knows(RECORDS, 25) && !Release::default().knows(RECORDS, 26));
     }

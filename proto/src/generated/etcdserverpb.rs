@@ -808,7 +808,7 @@ pub struct StatusResponse {
     #[prost(uint64, tag = "1003")]
     pub cored_followed_ms: u64,
     /// The incarnation ID, which names this cluster's history. A wipe, a restore and a forced start each get a new one.
-    /// 0 while it is unknown, and while the cluster version is 0.5.
+    /// 0 while it is unknown.
     #[prost(uint64, tag = "1004")]
     pub cored_incarnation: u64,
     /// The cluster ID and the incarnation ID of this cluster's origin: the source from which it has taken over, the cluster

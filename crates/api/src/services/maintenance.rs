@@ -187,21 +187,16 @@ impl Api {
             cored_cluster_version: release.to_string(),
             cored_storage_version: readable_by.to_string(),
             cored_followed_ms: self.queue.view().source_record.caught_up_ms,
-            cored_incarnation: self.stated_identity(ClusterIdentity::default()).incarnation,
+            cored_incarnation: self.queue.view().incarnation,
             cored_origin_cluster: origin.cluster_id,
             cored_origin_incarnation: origin.incarnation,
         })
     }
 
-    /// What this member tells a client that expects the cluster `expected`. One that already knows an
-    /// incarnation ID gets this member's at any cluster version, so that it survives a downgrade.
-    pub fn stated_identity(&self, expected: ClusterIdentity) -> ClusterIdentity {
-        let view = self.queue.view();
-        let is_stated = view.version.release.states_incarnation() || expected.incarnation != 0;
-        ClusterIdentity {
-            cluster_id: self.queue.identity().cluster_id,
-            incarnation: if is_stated { view.incarnation } else { 0 },
-        }
+    /// What this member tells a client that asks for its cluster.
+    pub fn stated_identity(&self) -> ClusterIdentity {
+        let incarnation = self.queue.view().incarnation;
+        ClusterIdentity { cluster_id: self.queue.identity().cluster_id, incarnation }
     }
 
     pub(crate) fn is_learner(&self, status: &StatusReply) -> bool {

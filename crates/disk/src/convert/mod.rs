@@ -32,9 +32,6 @@ use crate::Error;
 use crate::backup::etcd::Snapshot;
 use etcd_directory::EtcdDirectory;
 
-/// Where 0.5 stages a conversion. It has the layout of a commit without old data.
-const STAGED_0_5: &str = "converting";
-
 /// The subdirectory of `snap` and of the WAL directory that keeps etcd's files.
 const ORIGINAL: &str = "etcd-original";
 
@@ -46,17 +43,11 @@ const ORIGINAL: &str = "etcd-original";
 /// - [`Error::Directory`]. The next call resumes the conversion.
 pub fn convert(config: &Config) -> Result<(), Error> {
     let member = data_dir::member_dir(&config.data_dir)?;
-    let earlier = member.join(STAGED_0_5);
     if data_dir::has_etcd_db(&member) {
         let etcd = EtcdDirectory::lock(config)?;
-        unless_missing(fs::remove_dir_all(&earlier)).map_err(Error::directory(&earlier))?;
         stage(config, &etcd)?;
         let lock = data_dir::lock(&member)?;
         data_dir::write_placeholder(&member).map_err(Error::directory(&member))?;
-        install(config, lock)
-    } else if earlier.exists() && member.join(DB).exists() {
-        let lock = data_dir::lock(&member)?;
-        fs::rename(&earlier, member.join(COMMITTED)).map_err(Error::directory(&earlier))?;
         install(config, lock)
     } else if member.join(COMMITTED).exists() && member.join(SNAP).join(ORIGINAL).exists() {
         install(config, data_dir::lock(&member)?)

@@ -138,18 +138,6 @@ fn rollback_works_after_a_second_conversion() {
 }
 
 #[test]
-fn a_conversion_that_the_previous_release_has_committed_is_completed() {
-    let fixture = Fixture::new("stopped", "3.7");
-    let member = fixture.config.member_dir();
-    stage(&fixture.config, &EtcdDirectory::lock(&fixture.config).expect("etcd's")).expect("staged");
-    fs::remove_dir(member.join(COMMITTED).join("old.1")).expect("0.5 has none");
-    fs::rename(member.join(COMMITTED), member.join(STAGED_0_5)).expect("renamed");
-    data_dir::write_placeholder(&member).expect("written");
-    convert(&fixture.config).expect("completed");
-    fixture.assert_converted();
-}
-
-#[test]
 fn members_from_before_a_restore_are_ignored() {
     let fixture = Fixture::new("moved", "3.4");
     let db = fs::read(fixture.db()).expect("readable");

@@ -46,10 +46,6 @@ pub(crate) const COMMITTED: &str = "committed";
 /// The start of the name of a directory with old data. A number follows.
 const OLD: &str = "old.";
 
-/// Where 0.5 stages a standby's new data, and the file with which it commits it.
-const REPLACEMENT_0_5: &str = "replacement";
-const DECIDED_0_5: &str = "replacement/decided";
-
 /// The free space that a member needs to copy its data again and work with it, in multiples of its size.
 const ROOM_FACTOR: u64 = 3;
 
@@ -242,7 +238,7 @@ impl OldData {
 /// repeated after a crash at any point.
 pub fn resume(config: &Config) -> Result<(), Error> {
     let member = config.member_dir();
-    if ![STAGED, COMMITTED, REPLACEMENT_0_5].iter().any(|name| member.join(name).exists()) {
+    if ![STAGED, COMMITTED].iter().any(|name| member.join(name).exists()) {
         return Ok(());
     }
     let _lock = data_dir::lock(&member)?;
@@ -264,12 +260,6 @@ pub fn is_interrupted(config: &Config) -> bool {
 fn settle(config: &Config) -> Result<(), Error> {
     let member = config.member_dir();
     let failed = Error::directory(&member);
-    if member.join(DECIDED_0_5).exists() {
-        let why = "cored 0.5 was interrupted while it replaced this standby's data. Start 0.5 once \
-                   more, which completes that";
-        return Err(Error::Interrupted { path: member, why: why.to_owned() });
-    }
-    remove(&member.join(REPLACEMENT_0_5)).map_err(&failed)?;
     if !member.join(COMMITTED).exists() {
         return Ok(());
     }

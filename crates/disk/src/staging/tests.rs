@@ -210,18 +210,3 @@ fn a_volume_that_is_mounted_during_the_staging_keeps_its_data() {
     resume(config).expect("resumed");
     assert_eq!(revision(&config.data_dir), OLD_REVISION);
 }
-
-#[test]
-fn a_replacement_that_the_previous_release_has_begun_is_rejected() {
-    let fixture = Fixture::new(false);
-    let config = &fixture.config;
-    fill(config, OLD_REVISION, true).expect("filled");
-    let directory = config.member_dir().join(REPLACEMENT_0_5);
-    fs::create_dir(&directory).expect("created");
-    fs::write(directory.join("decided"), "").expect("written");
-    assert!(matches!(resume(config), Err(Error::Interrupted { .. })));
-    // Before that point, the old data is intact.
-    fs::rename(directory.join("decided"), directory.join("complete")).expect("renamed");
-    resume(config).expect("resumed");
-    assert!(revision(&config.data_dir) == OLD_REVISION && !directory.exists());
-}

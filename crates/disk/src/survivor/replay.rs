@@ -55,7 +55,7 @@ pub(super) fn freeze<D: Disk>(
         build = settle(&mut engine, &mut log, vec![request])?;
         assert!(build.as_ref().is_some_and(|it| it.at >= end), "it has all that clients have seen");
         if let Some(build) = &mut build {
-            build.set_origin(origin, engine.version().release);
+            build.set_origin(origin);
         }
     }
     log.close()?;

@@ -180,7 +180,7 @@ pub fn decode<E: From<DecodeError>>(
 ) -> Result<(), E> {
     let mut reader = Reader::new(frame);
     while !reader.is_at_end() {
-        let message = match get_message(&mut reader)? {
+        let message = match PeerMessage::get(&mut reader)? {
             PeerMessage::Raft(lane, message) => {
                 PeerMessage::Raft(lane, RaftMessage { from, to, ..message })
             }
@@ -189,22 +189,6 @@ pub fn decode<E: From<DecodeError>>(
         visit(message)?;
     }
     Ok(())
-}
-
-/// A member of 0.5 sends shorter forms of `Space` and `Load` until it has applied a cluster version,
-/// for example while it joins.
-fn get_message(from: &mut Reader<'_>) -> Result<PeerMessage, DecodeError> {
-    const SHORT_SPACE: u8 = 12;
-    const SHORT_LOAD: u8 = 13;
-    match from.byte()? {
-        SHORT_SPACE => Ok(PeerMessage::Space {
-            is_disk_full: Field::get(from)?,
-            is_memory_full: false,
-            index_bytes_max: u64::MAX,
-        }),
-        SHORT_LOAD => Ok(PeerMessage::Load { load: Field::get(from)?, busy_us: 0 }),
-        tag => PeerMessage::get_fields(tag, from),
-    }
 }
 
 #[cfg(test)]

@@ -375,15 +375,6 @@ fn local_raft_messages_are_not_sent() {
 }
 
 #[test]
-fn the_reports_of_a_member_of_0_5_without_a_cluster_version_are_decoded() {
-    let space =
-        PeerMessage::Space { is_disk_full: true, is_memory_full: false, index_bytes_max: u64::MAX };
-    let load = PeerMessage::Load { load: Load { operations: 7, keys: Vec::new() }, busy_us: 0 };
-    let found = decoded(&[12, 1, 13, 7, 0]).expect("valid");
-    assert_eq!(format!("{found:?}"), format!("{:?}", [space, load]));
-}
-
-#[test]
 fn a_truncated_message_is_malformed() {
     for seed in 0..500 {
         let message = Generator(Random::new(seed)).message();

@@ -42,7 +42,7 @@ pub struct ControlState {
     /// membership matches.
     pub roster: Vec<pb::Member>,
     pub standby: Standby,
-    /// See [`Control::Origin`]. The default if there is none, and while the cluster version is 0.5.
+    /// See [`Control::Origin`]. The default if there is none.
     pub origin: ClusterIdentity,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
     pub compacted: Revision,
@@ -136,23 +136,9 @@ impl ControlState {
                 self.map = RangeMap::new(*version, ranges.clone());
             }
             Control::Standby(change) => self.standby.apply(change),
-            Control::Origin(origin) if self.version.release.has_origin() => self.origin = *origin,
-            // It was logged just before a downgrade, and the older checkpoint format cannot hold it.
-            Control::Origin(_) => {}
-            Control::Roster(roster) if self.version.release.is_supported() => {
-                self.roster.clone_from(roster);
-            }
-            // Members of 0.5 have no roster below their own cluster version, and all must agree.
-            Control::Roster(_) => {}
-            Control::Version(version) => {
-                self.version = *version;
-                if !version.release.has_origin() {
-                    self.origin = ClusterIdentity::default();
-                }
-                if !version.release.is_supported() {
-                    self.roster.clear();
-                }
-            }
+            Control::Origin(origin) => self.origin = *origin,
+            Control::Roster(roster) => self.roster.clone_from(roster),
+            Control::Version(version) => self.version = *version,
             Control::Move { range, to } => {
                 // A move has no effect unless the whole range belongs to one lane other than `to`.
                 if self.map.source(range, *to).is_some() {
@@ -197,12 +183,10 @@ impl ControlState {
         if self.version != ClusterVersion::default() {
             controls.push(Control::Version(self.version));
         }
-        // The origin must follow the cluster version, because `change` ignores it until then.
+        // The origin and the roster must follow the cluster version, because 0.6 ignores them until then.
         if self.origin != ClusterIdentity::default() {
             controls.push(Control::Origin(self.origin));
         }
-        // The roster must follow the cluster version, because `change` ignores a roster until the
-        // cluster version supports one.
         if !self.roster.is_empty() {
             controls.push(Control::Roster(self.roster.clone()));
         }
@@ -262,19 +246,17 @@ mod tests {
     }
 
     #[test]
-    fn a_roster_survives_a_checkpoint_and_needs_a_cluster_version() {
+    fn a_roster_from_the_log_of_an_older_version_survives_a_checkpoint() {
         let version = |release| Control::Version(ClusterVersion { release, ..Default::default() });
         let roster = Control::Roster(vec![pb::Member::default()]);
         let mut state = ControlState::default();
-        state.change(&version(Release::OWN));
-        state.change(&roster);
+        let older = Release::from_number(Release::OLDEST.number() - 1);
+        for control in [version(older), roster, version(Release::OLDEST)] {
+            state.change(&control);
+        }
         let mut again = ControlState::default();
         state.controls().for_each(|control| again.change(&control));
         assert_eq!(again.roster.len(), 1);
-        for control in [version(Release::default()), roster] {
-            state.change(&control);
-            assert_eq!(state.roster, []);
-        }
     }
 
     #[test]

@@ -91,7 +91,7 @@ impl Echo {
 }
 
 impl Service for Echo {
-    fn stated_identity(&self, _: ClusterIdentity) -> ClusterIdentity {
+    fn stated_identity(&self) -> ClusterIdentity {
         ClusterIdentity::default()
     }
 

@@ -20,7 +20,7 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 /// `hosts` that is valid for `years` years.
 pub fn make_self_signed(directory: &Path, hosts: &[String], years: u64) -> Result<Pair, Error> {
     let pair = Pair { cert_file: directory.join("cert.pem"), key_file: directory.join("key.pem") };
-    // Release 0.2.0 could leave empty files after a power loss.
+    // An empty file counts as missing.
     let is_non_empty = |path| fs::metadata(path).is_ok_and(|file| file.len() > 0);
     if is_non_empty(&pair.cert_file) && is_non_empty(&pair.key_file) {
         return Ok(pair);

@@ -153,9 +153,7 @@ impl World {
     fn take_spares(&self, one: usize, other: usize) -> bool {
         [one, other].iter().all(|at| {
             let member = self.members.get(*at);
-            member.is_some_and(|it| {
-                it.release.has_spare_connections() && !it.is_joining() && !it.is_removed
-            })
+            member.is_some_and(|it| !it.is_joining() && !it.is_removed)
         })
     }
 

@@ -201,11 +201,7 @@ impl<'a> Reader<'a> {
     }
 
     fn control(&mut self, tag: u8) -> Result<Control, DecodeError> {
-        let control = Control::get_fields(tag, self)?;
-        // Release 0.4 logs a standby's changes as alarm records and member records.
-        if let Some(change) = standby::from_old_record(&control) {
-            return Ok(Control::Standby(change));
-        }
+        let control = standby::from_old_record(Control::get_fields(tag, self)?);
         match &control {
             Control::Map { ranges, .. } => {
                 let has_all_keys = ranges.first().is_some_and(|(start, _)| start.is_empty());

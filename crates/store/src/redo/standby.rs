@@ -1,14 +1,8 @@
-//! Encodes changes of the standby's state. Until 0.5 has logged a cluster version, it writes an alarm
-//! record or a member record for them. Only this module decodes those; all other code sees a
-//! [`Control::Standby`].
+//! Encodes changes of the standby's state.
 //!
-//! ```text
-//! change           old record
-//! Start, Promote   raises or clears the alarm `ALARM` for member ID 0
-//! Source           a member record with ID 0, whose name and URLs hold the fields as text
-//! ```
-
-use cored_proto::etcdserverpb as pb;
+//! Releases before 0.6 could log them as an alarm or a member record of member 0. A member of 0.6 has
+//! those records until its next checkpoint, and they decide whether it still follows a source. Only this
+//! module decodes them.
 
 use super::Control;
 use crate::standby::{Progress, SourceRecord, StandbyChange};
@@ -31,47 +25,14 @@ crate::variants! { Progress {
 
 crate::fields! { SourceRecord { cluster_id, caught_up_ms, progress, members } }
 
-/// `None` for a real alarm, a real member and all other records.
-pub(super) fn from_old_record(control: &Control) -> Option<StandbyChange> {
+/// What an old record stands for. Any other record is returned as it is.
+pub(super) fn from_old_record(control: Control) -> Control {
     match control {
-        Control::Alarm { member: 0, alarm: ALARM, on: true } => Some(StandbyChange::Start),
-        Control::Member(member) if member.id == 0 => {
-            Some(StandbyChange::Source(from_member(member)?.into()))
+        Control::Alarm { member: 0, alarm: ALARM, on } => {
+            Control::Standby(if on { StandbyChange::Start } else { StandbyChange::Promote })
         }
-        Control::Alarm { member: 0, alarm: ALARM, on: false } => Some(StandbyChange::Promote),
-        _ => None,
+        // It describes the source, which no longer matters after the takeover.
+        Control::Member(member) if member.id == 0 => Control::NoOp,
+        control => control,
     }
-}
-
-/// The name holds the cluster ID, `caught_up_ms`, the progress and its reason. Each of the two URL lists
-/// has one entry per member of the source, with that member's URLs separated by spaces. The peer URL list
-/// may have a further entry, with the member IDs.
-fn from_member(member: &pb::Member) -> Option<SourceRecord> {
-    let words: Vec<&str> = member.name.splitn(4, ' ').collect();
-    let [cluster_id, caught_up_ms, progress, reason] = words[..] else { return None };
-    let progress = match progress {
-        "replicating" => Progress::Replicating,
-        "taking-over" => Progress::TakingOver,
-        "failing" => Progress::Failing(reason.to_owned()),
-        "diverged" => Progress::Diverged(reason.to_owned()),
-        _ => return None,
-    };
-    let urls = |urls: &str| urls.split_whitespace().map(str::to_owned).collect();
-    let ids = member.peer_ur_ls.get(member.client_ur_ls.len()).map_or("", String::as_str);
-    let mut ids = ids.split(' ').map(|id| u64::from_str_radix(id, 16).unwrap_or(0));
-    let mut members = Vec::new();
-    for (peer, client) in member.peer_ur_ls.iter().zip(&member.client_ur_ls) {
-        members.push(pb::Member {
-            id: ids.next().unwrap_or(0),
-            peer_ur_ls: urls(peer),
-            client_ur_ls: urls(client),
-            ..pb::Member::default()
-        });
-    }
-    Some(SourceRecord {
-        cluster_id: u64::from_str_radix(cluster_id, 16).ok()?,
-        caught_up_ms: caught_up_ms.parse().ok()?,
-        progress,
-        members,
-    })
 }

@@ -70,37 +70,18 @@ fn owned(seen: RecordRef<'_>) -> Record {
 }
 
 #[test]
-fn a_standbys_state_is_decoded_from_the_records_of_0_5_without_a_cluster_version() {
+fn old_records_still_show_whether_a_cluster_follows_a_source() {
     let alarm = |on| Control::Alarm { member: 0, alarm: -2_147_483_647, on };
-    let member = |name: &str| {
-        Control::Member(pb::Member {
-            name: name.to_owned(),
-            peer_ur_ls: vec!["http://a:1 http://b:1".to_owned(), String::new()],
-            client_ur_ls: vec![String::new(); 2],
-            ..Default::default()
-        })
-    };
-    let encoded = |control: &Control, release| {
-        let mut bytes = Vec::new();
-        encode_control(&mut bytes, Position::START, control, release);
-        bytes
-    };
-    for (change, old_record) in [
-        (StandbyChange::Start, alarm(true)),
-        (source(Progress::Replicating), member("ab 7 replicating ")),
-        (source(Progress::TakingOver), member("ab 7 taking-over ")),
-        (source(Progress::Failing("no quorum".into())), member("ab 7 failing no quorum")),
-        (source(Progress::Diverged("a restore".into())), member("ab 7 diverged a restore")),
-        (StandbyChange::Promote, alarm(false)),
+    let source = pb::Member { name: "ab 7 replicating ".into(), ..Default::default() };
+    for (old, control) in [
+        (alarm(true), Control::Standby(StandbyChange::Start)),
+        (Control::Member(source), Control::NoOp),
+        (alarm(false), Control::Standby(StandbyChange::Promote)),
     ] {
-        let control = Control::Standby(change);
-        let old = encoded(&old_record, Release::OLDEST);
-        let new = encoded(&control, Release::OWN);
-        assert_eq!(new[0], 22);
+        let mut bytes = Vec::new();
+        encode_control(&mut bytes, Position::START, &old, Release::OLDEST);
         let expected = [Record::Control { at: Position::START, control }];
-        for bytes in [old, new] {
-            assert_eq!(records_in(&bytes).map(owned).collect::<Vec<_>>(), expected);
-        }
+        assert_eq!(records_in(&bytes).map(owned).collect::<Vec<_>>(), expected);
     }
 }
 

@@ -91,7 +91,6 @@ impl Coordinator {
         }
         if let Some(copied) = copied
             && copied != core.control.origin
-            && core.release().has_origin()
         {
             core.log_control(Control::Origin(copied));
         }

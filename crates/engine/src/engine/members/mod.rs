@@ -127,7 +127,7 @@ impl MemberChanges {
                 core.respond(origin, Err(error.into()), fx);
                 continue;
             }
-            // The members would ignore the roster; see `ControlState::change`.
+            // Members of 0.6 ignore a roster until the cluster has a version.
             if matches!(change, MemberChange::Apply(_)) && !core.release().is_supported() {
                 core.respond(origin, Err(Error::Timeout), fx);
                 continue;
@@ -396,7 +396,7 @@ impl MemberChanges {
 fn forget_published(core: &mut Core) {
     let published = core.control.published.keys().copied();
     let former: Vec<u64> = published.filter(|id| core.members.voters.excludes(*id)).collect();
-    if !former.is_empty() && core.release().forgets_members() {
+    if !former.is_empty() {
         core.log_control(Control::Forget(former));
     }
 }

@@ -57,13 +57,11 @@ impl CheckpointBuild {
         self.compact(self.at.revision);
     }
 
-    /// Records the cluster that this one continues. It is ignored while the cluster version is 0.5.
-    pub fn set_origin(&mut self, origin: ClusterIdentity, version: Release) {
-        if version.has_origin() {
-            let mut record = Vec::new();
-            redo::encode_control(&mut record, self.at, &Control::Origin(origin), version);
-            self.control = [&self.control[..], &record].concat().into();
-        }
+    /// Records the cluster that this one continues.
+    pub fn set_origin(&mut self, origin: ClusterIdentity) {
+        let mut record = Vec::new();
+        redo::encode_control(&mut record, self.at, &Control::Origin(origin), Release::OLDEST);
+        self.control = [&self.control[..], &record].concat().into();
     }
 
     /// Writes the segments and blocks to `sink`. Also cleans the garbage out of old segments, as
