@@ -14,7 +14,7 @@ const BUSY: Duration = Duration::from_millis(250);
 /// Whether the WAL has been replayed, and the process was started with huge pages allowed.
 static IS_MANAGED: AtomicBool = AtomicBool::new(false);
 
-/// Whether there is memory to spare for pages that are partly unused.
+/// Whether there is enough memory for pages that are partly unused.
 static IS_AFFORDABLE: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn set_affordable(is_affordable: bool) {

@@ -120,7 +120,7 @@ fn of_alarm(health: &Health, mut alarm: AlarmMember) -> Finding {
     Finding { alarm: Some(alarm), ..Finding::about(kind, subject, cause) }
 }
 
-/// The lack of a leader, or else of a spare voter.
+/// The lack of a leader, or else of a redundant voter.
 fn of_voters(health: &Health, unreachable: &BTreeSet<u64>) -> Option<Finding> {
     let own = health.name(health.id);
     let missing: Vec<String> = health
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_tolerance_is_lost_only_with_the_last_spare_voter() {
+    fn fault_tolerance_is_lost_only_with_the_last_redundant_voter() {
         assert_eq!(find(&leader_of(1), &[]), []);
         assert_eq!(find(&leader_of(5), &[2]), []);
         assert_eq!(find(&leader_of(3), &[4]), [], "a learner does not count");

@@ -14,7 +14,7 @@ use cored_net::tcp::last_data;
 
 /// Eviction starts when this many connection slots remain (or a sixteenth of the limit, if less),
 /// so that new connections need not wait for a core to close old ones.
-const SPARE_MAX: usize = 64;
+const HEADROOM_MAX: usize = 64;
 
 /// How long a new connection waits for another to close.
 const CLOSE_WAIT: Duration = Duration::from_millis(250);
@@ -92,7 +92,7 @@ impl ConnectionTracker {
     ) -> Option<Admission> {
         let mut connections = self.connections();
         let max = connections.max();
-        if connections.count + SPARE_MAX.min(max / 16) >= max {
+        if connections.count + HEADROOM_MAX.min(max / 16) >= max {
             connections.evict_idle();
             let is_full = |connections: &mut Connections| connections.count >= max;
             let waited = self.closed.wait_timeout_while(connections, CLOSE_WAIT, is_full);

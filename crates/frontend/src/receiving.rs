@@ -62,7 +62,7 @@ impl RequestBuffer {
     }
 
     /// Appends a chunk that was taken from `body`. If the buffer must grow, it does so for the rest of
-    /// the body if its length is known, but gets no spare capacity beyond `len_max`.
+    /// the body if its length is known, but gets no excess capacity beyond `len_max`.
     pub(super) async fn append(
         &mut self,
         more: &[u8],

@@ -38,7 +38,7 @@ const HYPER_READ_MAX: usize = (16 << 10) - 1;
 pub(super) const UNSENT_BYTES_MAX: usize = 16 << 10;
 
 /// The total capacity of the empty output buffers that a core keeps for reuse.
-const SPARE_BYTES_MAX: usize = 256 << 10;
+const IDLE_BYTES_MAX: usize = 256 << 10;
 
 /// Smaller output buffers are not trimmed.
 const TRIMMED_BYTES_MIN: usize = 4 << 10;
@@ -47,34 +47,34 @@ const TRIMMED_BYTES_MIN: usize = 4 << 10;
 #[derive(Debug)]
 pub(super) struct Buffers {
     read: RefCell<Box<[u8]>>,
-    spare: RefCell<Vec<Vec<u8>>>,
+    idle: RefCell<Vec<Vec<u8>>>,
     /// Their total capacity.
-    spare_bytes: Cell<usize>,
+    idle_bytes: Cell<usize>,
 }
 
 impl Default for Buffers {
     fn default() -> Self {
         Buffers {
             read: RefCell::new(vec![0; READ_MAX].into()),
-            spare: RefCell::default(),
-            spare_bytes: Cell::new(0),
+            idle: RefCell::default(),
+            idle_bytes: Cell::new(0),
         }
     }
 }
 
 impl Buffers {
     pub(super) fn take(&self) -> Vec<u8> {
-        let buffer = self.spare.borrow_mut().pop().unwrap_or_default();
-        self.spare_bytes.update(|bytes| bytes - buffer.capacity());
+        let buffer = self.idle.borrow_mut().pop().unwrap_or_default();
+        self.idle_bytes.update(|bytes| bytes - buffer.capacity());
         buffer
     }
 
     pub(super) fn give(&self, mut buffer: Vec<u8>) {
-        let spare_bytes = self.spare_bytes.get() + buffer.capacity();
-        if buffer.capacity() > 0 && spare_bytes <= SPARE_BYTES_MAX {
+        let idle_bytes = self.idle_bytes.get() + buffer.capacity();
+        if buffer.capacity() > 0 && idle_bytes <= IDLE_BYTES_MAX {
             buffer.clear();
-            self.spare.borrow_mut().push(buffer);
-            self.spare_bytes.set(spare_bytes);
+            self.idle.borrow_mut().push(buffer);
+            self.idle_bytes.set(idle_bytes);
         }
     }
 

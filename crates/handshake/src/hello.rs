@@ -59,7 +59,7 @@ pub enum Kind {
     InTermOne,
     /// Stays idle until the accepting member needs a connection that it cannot dial. That member
     /// then sends the hello of a connecting one.
-    Spare,
+    Fallback,
 }
 
 /// The kinds other than [`Kind::Core`], whose codes count down from `u16::MAX`.
@@ -73,7 +73,7 @@ const KINDS: [Kind; 10] = [
     Kind::Starting,
     Kind::InTermZero,
     Kind::InTermOne,
-    Kind::Spare,
+    Kind::Fallback,
 ];
 
 impl Kind {

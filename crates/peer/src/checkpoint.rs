@@ -12,8 +12,8 @@ use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 
 use super::dial::connect;
+use super::fallback::Fallback;
 use super::socket::Connection;
-use super::spare::Spare;
 
 /// Serves the checkpoint request of a member that runs the given release.
 pub type CheckpointServer = Box<dyn Fn(Connection, Release) -> io::Result<()> + Send + Sync>;
@@ -23,13 +23,13 @@ pub type CheckpointServer = Box<dyn Fn(Connection, Release) -> io::Result<()> + 
 pub struct Route {
     pub member: u64,
     pub(super) urls: Vec<String>,
-    pub(super) spare: Arc<Spare>,
+    pub(super) fallback: Arc<Fallback>,
 }
 
 impl Route {
     /// Only by its URLs, for a process that its peers do not connect to yet.
     pub fn to(member: &pb::Member) -> Route {
-        Route { member: member.id, urls: member.peer_ur_ls.clone(), spare: Arc::default() }
+        Route { member: member.id, urls: member.peer_ur_ls.clone(), fallback: Arc::default() }
     }
 }
 
@@ -57,7 +57,8 @@ impl CheckpointClient {
     pub fn connect(&self, route: &Route) -> io::Result<Connection> {
         let own = self.greeter.hello(route.member, Kind::Checkpoint);
         let dial = || connect(&route.urls, &own, &self.tls, self.timeouts, &|_| ());
-        let (connection, theirs) = route.spare.connect_or(&own, dial).map_err(io::Error::other)?;
+        let (connection, theirs) =
+            route.fallback.connect_or(&own, dial).map_err(io::Error::other)?;
         theirs.verdict().map_err(io::Error::other)?;
         self.greeter
             .conclude(own, theirs)

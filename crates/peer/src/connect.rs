@@ -1,5 +1,5 @@
 //! Dials the other members. One thread per peer opens the connections of each local core, and
-//! reconnects when one closes. It also keeps a [spare](super::spare) open. A dial takes several round
+//! reconnects when one closes. It also keeps a [fallback](super::fallback) open. A dial takes several round
 //! trips, so each has its own thread.
 
 use std::collections::BTreeSet;
@@ -17,11 +17,11 @@ use cored_proto::etcdserverpb as pb;
 use super::dial::connect;
 use super::error::{Cause, Error};
 use super::events::{Event, EventQueues};
+use super::fallback::Fallback;
 use super::listen::Acceptor;
 use super::member_list::MemberList;
-use super::peer::{Addresses, ConnectorEvent, DialFailure, Peer, WaitingSpare};
+use super::peer::{Addresses, ConnectorEvent, DialFailure, Peer, WaitingFallback};
 use super::socket::Connection;
-use super::spare::Spare;
 
 /// Initial backoff between connection attempts, doubled after each failure. The first attempt after
 /// a disconnect is immediate: "connection refused" then reveals that the peer's process has exited.
@@ -45,9 +45,9 @@ pub(super) struct Connector {
     dials: usize,
     next_dial: Instant,
     wait: Duration,
-    /// When to open a [spare](super::spare), unless there is one or a dial for it.
-    next_spare: Option<Instant>,
-    waiting_spare: Option<WaitingSpare>,
+    /// When to open a [fallback](super::fallback), unless there is one or a dial for it.
+    next_fallback: Option<Instant>,
+    waiting_fallback: Option<WaitingFallback>,
 }
 
 /// What the threads of all dials to one peer share.
@@ -91,8 +91,8 @@ impl Connector {
             dials: 0,
             next_dial: Instant::now(),
             wait: WAIT_MIN,
-            next_spare: Some(Instant::now()),
-            waiting_spare: None,
+            next_fallback: Some(Instant::now()),
+            waiting_fallback: None,
         };
         (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
     }
@@ -138,11 +138,11 @@ impl Connector {
             let dials_max = if self.dialer.addresses.failure().is_some() { 1 } else { DIALS_MAX };
             return (self.dials < dials_max).then_some((Kind::Core(core), self.next_dial));
         }
-        // The spare comes last, because the peer can do without it.
+        // The fallback comes last, because the peer can do without it.
         if self.dials > 0 {
             return None;
         }
-        Some((Kind::Spare, self.next_spare?))
+        Some((Kind::Fallback, self.next_fallback?))
     }
 
     /// Starts a thread that opens one connection, and reports the outcome as an event.
@@ -154,9 +154,9 @@ impl Connector {
             self.missing.remove(&core);
             self.dials += 1;
         } else {
-            self.next_spare = None;
+            self.next_fallback = None;
         }
-        // It stays weak, because a spare can wait forever.
+        // It stays weak, because a fallback can wait forever.
         let results = Weak::clone(&self.results);
         let send = move |event| {
             if let Some(results) = results.upgrade() {
@@ -167,12 +167,12 @@ impl Connector {
         let dialer = Arc::clone(&self.dialer);
         let run = move || match kind {
             Kind::Core(core) => send(ConnectorEvent::Dialed(core, dialer.open_for_core(core))),
-            _ => dialer.offer_spare(send),
+            _ => dialer.offer_fallback(send),
         };
         match (thread::Builder::new().name("dial".into()).spawn(run), kind) {
             (Ok(_), _) => ControlFlow::Continue(()),
             (Err(error), Kind::Core(core)) => self.handle_failure(core, &error.into()),
-            (Err(_), _) => self.handle(ConnectorEvent::SpareLost),
+            (Err(_), _) => self.handle(ConnectorEvent::FallbackLost),
         }
     }
 
@@ -189,20 +189,20 @@ impl Connector {
                 if self.missing.is_empty() && self.dials == 0 {
                     self.next_dial = Instant::now() + self.wait;
                 }
-                if let Some(due) = &mut self.next_spare {
+                if let Some(due) = &mut self.next_fallback {
                     *due = Instant::now();
                 }
             }
             ConnectorEvent::Dialed(core, Err(error)) => return self.handle_failure(core, &error),
-            ConnectorEvent::SpareOpened(spare) => self.waiting_spare = Some(spare),
-            ConnectorEvent::SpareTaken => {
-                self.waiting_spare.take().into_iter().for_each(WaitingSpare::leave_open);
-                self.next_spare = Some(Instant::now());
+            ConnectorEvent::FallbackOpened(fallback) => self.waiting_fallback = Some(fallback),
+            ConnectorEvent::FallbackTaken => {
+                self.waiting_fallback.take().into_iter().for_each(WaitingFallback::leave_open);
+                self.next_fallback = Some(Instant::now());
             }
             ConnectorEvent::Abandoned => return self.stop_if_removed(),
-            ConnectorEvent::SpareLost => {
-                self.waiting_spare = None;
-                self.next_spare = Some(Instant::now() + WAIT_MAX);
+            ConnectorEvent::FallbackLost => {
+                self.waiting_fallback = None;
+                self.next_fallback = Some(Instant::now() + WAIT_MAX);
                 return self.stop_if_removed();
             }
         }
@@ -219,7 +219,8 @@ impl Connector {
             return ControlFlow::Continue(());
         }
         // A closed port does not show an exit if it was also closed while the peer was running.
-        let cause = if self.dialer.spare().is_relied_on() { Cause::Unknown } else { error.cause() };
+        let cause =
+            if self.dialer.fallback().is_relied_on() { Cause::Unknown } else { error.cause() };
         self.dialer.events.disconnected(self.dialer.to, cause);
         self.stop_if_removed()?;
         self.dialer.report(error);
@@ -244,36 +245,36 @@ impl Dialer {
     /// Hands a new connection to its core.
     fn open_for_core(&self, core: u16) -> Result<(), Error> {
         let own = self.list.greeter().hello(self.to, Kind::Core(core));
-        let (mut connection, theirs) = self.spare().connect_or(&own, || self.dial(&own))?;
+        let (mut connection, theirs) = self.fallback().connect_or(&own, || self.dial(&own))?;
         self.conclude(&mut connection, own, theirs)?;
         connection.prepare_for_core()?;
         self.events.push(core % CORES_MAX, Event::Connected(self.to, core, connection));
         Ok(())
     }
 
-    /// Opens a spare connection, and serves the peer if it takes that.
-    fn offer_spare(&self, send: impl Fn(ConnectorEvent)) {
-        let own = self.list.greeter().hello(self.to, Kind::Spare);
+    /// Opens a fallback connection, and serves the peer if it takes that.
+    fn offer_fallback(&self, send: impl Fn(ConnectorEvent)) {
+        let own = self.list.greeter().hello(self.to, Kind::Fallback);
         let wait = || -> Result<(Connection, Hello), Error> {
             let dialed = self.dial(&own);
-            *self.addresses.spare_failure() = dialed.as_ref().err().map(Error::to_string);
+            *self.addresses.fallback_failure() = dialed.as_ref().err().map(Error::to_string);
             let (mut connection, theirs) = dialed?;
             self.conclude(&mut connection, own, theirs)?;
-            self.spare().note_dialed();
-            send(ConnectorEvent::SpareOpened(WaitingSpare::of(&connection.tcp)?));
+            self.fallback().note_dialed();
+            send(ConnectorEvent::FallbackOpened(WaitingFallback::of(&connection.tcp)?));
             let theirs = connection.await_hello()?;
             Ok((connection, theirs))
         };
-        let Ok((connection, theirs)) = wait() else { return send(ConnectorEvent::SpareLost) };
-        send(ConnectorEvent::SpareTaken);
+        let Ok((connection, theirs)) = wait() else { return send(ConnectorEvent::FallbackLost) };
+        send(ConnectorEvent::FallbackTaken);
         if let Some(acceptor) = self.acceptor.upgrade() {
-            acceptor.accept_on_spare(connection, theirs);
+            acceptor.accept_on_fallback(connection, theirs);
         }
     }
 
-    /// The spare connection from the peer.
-    fn spare(&self) -> &Spare {
-        &self.addresses.spare
+    /// The fallback connection from the peer.
+    fn fallback(&self) -> &Fallback {
+        &self.addresses.fallback
     }
 
     fn dial(&self, own: &Hello) -> Result<(Connection, Hello), Error> {

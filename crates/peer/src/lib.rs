@@ -14,7 +14,7 @@
 //! socket               socket options, TLS, and the hellos of `cored_handshake`
 //! dial                 opens one connection
 //! connect, listen      threads that dial and accept connections
-//! spare                connections to a peer that cannot be dialed
+//! fallback             connections to a peer that cannot be dialed
 //! peer                 what the cores share with the thread that dials a peer
 //! connection_limit     limits the connections that occupy a thread
 //! join                 fetches the membership when joining a cluster
@@ -44,6 +44,7 @@ mod connection_limit;
 mod dial;
 mod error;
 mod events;
+mod fallback;
 mod frame;
 mod incoming;
 mod init;
@@ -56,7 +57,6 @@ mod member_list;
 mod outgoing;
 mod peer;
 mod socket;
-mod spare;
 
 use std::io;
 use std::sync::Arc;
@@ -91,7 +91,7 @@ pub struct Layout {
 
 /// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each:
 /// per core and peer, two incoming connections, and two outgoing ones with two descriptors each.
-/// Each peer also has a spare connection in each direction, with three descriptors together.
+/// Each peer also has a fallback connection in each direction, with three descriptors together.
 pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
     listen::files_max(listeners) + (6 * usize::from(cores) + 3) * others
 }

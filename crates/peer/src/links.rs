@@ -151,7 +151,7 @@ impl Links {
             let name = health.name(peer.id);
             let failure = peer.addresses.failure().clone();
             let skew_ms = link.clock_lead_ms().filter(|ms| ms.unsigned_abs() >= CLOCK_SKEW_MS);
-            let spare_failure = peer.addresses.spare_failure().clone();
+            let fallback_failure = peer.addresses.fallback_failure().clone();
             if failure.is_some() || link.silent_ms() >= SILENT_MS {
                 unreachable.insert(peer.id);
             }
@@ -172,7 +172,7 @@ impl Links {
                     Kind::ClockSkew,
                     format!("the clock of {name} is {skew_s:.1} s {side} that of {own}"),
                 )
-            } else if let Some(why) = spare_failure {
+            } else if let Some(why) = fallback_failure {
                 let urls = peer.addresses.urls().join(",");
                 (
                     Kind::MemberUnreachable,
@@ -192,9 +192,9 @@ impl Links {
     pub fn route(&self, member: u64) -> Route {
         let mut peers = self.setup.iter().flat_map(|setup| &setup.peers);
         let Some(Peer { addresses, .. }) = peers.find(|peer| peer.id == member) else {
-            return Route { member, urls: Vec::new(), spare: Arc::default() };
+            return Route { member, urls: Vec::new(), fallback: Arc::default() };
         };
-        Route { member, urls: addresses.urls(), spare: Arc::clone(&addresses.spare) }
+        Route { member, urls: addresses.urls(), fallback: Arc::clone(&addresses.fallback) }
     }
 
     /// Reports that the membership with this version survives a power loss. Only then does the

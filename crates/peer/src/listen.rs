@@ -11,7 +11,7 @@
 //! hellos          2 s    GREETING_MAX; likewise
 //! checkpoint      20 s without progress    COPIES_MAX; likewise, from the busiest member
 //! messages        two connections per peer core, up to CORES_MAX; a new one replaces the old
-//! spare           one connection per peer; likewise
+//! fallback        one connection per peer; likewise
 //! ```
 
 use std::collections::HashMap;
@@ -196,8 +196,8 @@ impl Acceptor {
         thread::Builder::new().name("greet-peer".into()).spawn(greet).map(drop)
     }
 
-    /// Serves the hello with which a peer has taken this member's spare connection.
-    pub(super) fn accept_on_spare(&self, connection: Connection, theirs: Hello) {
+    /// Serves the hello with which a peer has taken this member's fallback connection.
+    pub(super) fn accept_on_fallback(&self, connection: Connection, theirs: Hello) {
         if !self.is_closed.load(SeqCst)
             && let Ok(from) = connection.tcp.peer_addr()
         {
@@ -249,9 +249,9 @@ impl Acceptor {
         }
         // It may have been removed since the verdict.
         let Some(peer) = self.list.peer(theirs.from) else { return Ok(()) };
-        if theirs.kind == handshake::Kind::Spare {
+        if theirs.kind == handshake::Kind::Fallback {
             drop(place);
-            peer.spare.keep(connection);
+            peer.fallback.keep(connection);
             return Ok(());
         }
         let handshake::Kind::Core(core) = theirs.kind else { return Err(Error::NotAHello) };

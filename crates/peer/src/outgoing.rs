@@ -73,7 +73,7 @@ const STUCK_BYTES_MAX: usize =
 const QUEUED_OVERHEAD_BYTES: usize = 64;
 
 /// An empty buffer with a larger capacity than this is freed.
-const SPARE_BYTES_MAX: usize = 2 * FRAME_BYTES;
+const IDLE_BUFFER_BYTES_MAX: usize = 2 * FRAME_BYTES;
 
 pub(super) struct Outgoing {
     /// The connection's value of `Hello::core`.
@@ -387,7 +387,7 @@ impl Outgoing {
             self.sealed = 0;
             self.sent = 0;
             self.largest_bytes = 0;
-            if self.out.capacity() > SPARE_BYTES_MAX.min(self.entries_bytes_max) {
+            if self.out.capacity() > IDLE_BUFFER_BYTES_MAX.min(self.entries_bytes_max) {
                 self.out = Vec::new();
             }
         } else if self.sent > self.out.len() / 2 {

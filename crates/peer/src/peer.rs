@@ -10,7 +10,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 
 use super::error::Error;
-use super::spare::Spare;
+use super::fallback::Fallback;
 
 const RESOLVED_MAX: usize = 16;
 
@@ -31,23 +31,23 @@ pub(super) enum ConnectorEvent {
     Reachable,
     /// The dial for this value of `Hello::core` is over.
     Dialed(u16, Result<(), Error>),
-    /// Our spare connection is open, and a thread waits on this socket.
-    SpareOpened(WaitingSpare),
-    /// The peer has taken our spare connection.
-    SpareTaken,
-    /// Our spare connection has closed, or could not be opened.
-    SpareLost,
+    /// Our fallback connection is open, and a thread waits on this socket.
+    FallbackOpened(WaitingFallback),
+    /// The peer has taken our fallback connection.
+    FallbackTaken,
+    /// Our fallback connection has closed, or could not be opened.
+    FallbackLost,
     /// The peer was removed, and has not been heard for a while.
     Abandoned,
 }
 
-/// A second handle of a spare connection's socket. Dropping it ends the wait on that socket.
+/// A second handle of a fallback connection's socket. Dropping it ends the wait on that socket.
 #[derive(Debug)]
-pub(super) struct WaitingSpare(Option<TcpStream>);
+pub(super) struct WaitingFallback(Option<TcpStream>);
 
-impl WaitingSpare {
-    pub(super) fn of(socket: &TcpStream) -> io::Result<WaitingSpare> {
-        Ok(WaitingSpare(Some(socket.try_clone()?)))
+impl WaitingFallback {
+    pub(super) fn of(socket: &TcpStream) -> io::Result<WaitingFallback> {
+        Ok(WaitingFallback(Some(socket.try_clone()?)))
     }
 
     pub(super) fn leave_open(mut self) {
@@ -55,7 +55,7 @@ impl WaitingSpare {
     }
 }
 
-impl Drop for WaitingSpare {
+impl Drop for WaitingFallback {
     fn drop(&mut self) {
         if let Some(socket) = &self.0 {
             // This fails only if it is closed already.
@@ -72,14 +72,14 @@ pub(super) struct Addresses {
     resolved: Mutex<Vec<IpAddr>>,
     /// The session ID from its latest hello. A change means that it has restarted.
     session: Mutex<Option<u64>>,
-    pub(super) spare: Arc<Spare>,
+    pub(super) fallback: Arc<Fallback>,
     /// The peer was removed from the cluster. Existing connections stay open until it exits or
     /// falls silent, and the thread then stops.
     is_removed: AtomicBool,
     /// Why the latest dial has failed, unless it has succeeded.
     failure: Mutex<Option<DialFailure>>,
-    /// Likewise for the spare, which is dialed only while the cores have their connections.
-    spare_failure: Mutex<Option<String>>,
+    /// Likewise for the fallback, which is dialed only while the cores have their connections.
+    fallback_failure: Mutex<Option<String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,10 +105,10 @@ impl Addresses {
             member: Mutex::new(member.clone()),
             resolved: Mutex::default(),
             session: Mutex::default(),
-            spare: Arc::default(),
+            fallback: Arc::default(),
             is_removed: AtomicBool::new(false),
             failure: Mutex::new(None),
-            spare_failure: Mutex::new(None),
+            fallback_failure: Mutex::new(None),
         }
     }
 
@@ -142,8 +142,8 @@ impl Addresses {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn spare_failure(&self) -> MutexGuard<'_, Option<String>> {
-        self.spare_failure.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn fallback_failure(&self) -> MutexGuard<'_, Option<String>> {
+        self.fallback_failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn urls(&self) -> Vec<String> {

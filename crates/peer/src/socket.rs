@@ -95,7 +95,7 @@ impl Connection {
         *self.deadline.insert(Instant::now() + Duration::from_millis(self.timeouts.hello_ms))
     }
 
-    /// Waits for the hello on a spare connection, for as long as the peer responds to TCP's probes.
+    /// Waits for the hello on a fallback connection, for as long as the peer responds to TCP's probes.
     pub(super) fn await_hello(&mut self) -> Result<Hello, Error> {
         self.deadline = None;
         self.tcp.set_read_timeout(None)?;

@@ -61,7 +61,7 @@ const CALLS: [libc::c_long; 6] = [
 #[derive(Clone)]
 pub struct Disk {
     health: Arc<AtomicU8>,
-    /// The reserve file, which holds spare space. The server deletes it when the disk is full.
+    /// The reserve file, which holds space for emergencies. The server deletes it when the disk is full.
     reserve: PathBuf,
 }
 

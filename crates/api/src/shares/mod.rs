@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A *local* call needs no other member. Calls that wait for a quorum can hold all of an owner's
-//! memory and window for seconds, so local ones have *spare* memory and a window of their own.
+//! memory and window for seconds, so local ones have *extra* memory and a window of their own.
 
 mod pacing;
 pub mod request_memory;
@@ -43,9 +43,9 @@ const WINDOW: u32 = 512;
 /// then restricts few loads, and still bounds what their next request waits for.
 const IDLE_WINDOWS: u32 = 4;
 
-/// The spare memory of the member and of an owner, as fractions of the pool for responses.
-const SPARE_DIVISOR: usize = 8;
-const OWNER_SPARE_DIVISOR: usize = 16;
+/// The extra memory of the member and of an owner, as fractions of the pool for responses.
+const EXTRA_DIVISOR: usize = 8;
+const OWNER_EXTRA_DIVISOR: usize = 16;
 
 /// What the strangers hold counts this many times, which leaves them a ninth of each pool.
 const STRANGERS_WEIGHT: usize = 24;
@@ -93,7 +93,7 @@ pub struct MovedOwner(OwnerKey);
 pub struct MemberShares {
     pub budgets: Pools<Budget>,
     /// Bytes.
-    spare: Arc<Semaphore>,
+    extra: Arc<Semaphore>,
     owners: Mutex<HashMap<OwnerKey, std::sync::Weak<OwnerTotals>>>,
     contention: Contention,
     /// The cores that have a request waiting for the memory for requests.
@@ -106,8 +106,8 @@ pub struct MemberShares {
 #[derive(Debug)]
 struct OwnerTotals {
     streams: AtomicUsize,
-    /// The bytes that it may still take of the spare memory.
-    spare: Arc<Semaphore>,
+    /// The bytes that it may still take of the extra memory.
+    extra: Arc<Semaphore>,
 }
 
 /// A core's pools and owners.
@@ -152,19 +152,19 @@ pub struct Share {
 /// A part of an owner's window, released on drop. `None` while it is the only active owner.
 pub(crate) type Ticket = Option<OwnedSemaphorePermit>;
 
-/// Spare memory, released on drop.
+/// Extra memory, released on drop.
 #[derive(Debug)]
-struct Spare {
+struct Extra {
     _owner_part: OwnedSemaphorePermit,
     _member_part: OwnedSemaphorePermit,
 }
 
 impl MemberShares {
-    /// `sizes` are in bytes. The spare memory comes on top: an eighth of the size for responses.
+    /// `sizes` are in bytes. The extra memory comes on top: an eighth of the size for responses.
     pub fn new(sizes: Pools<usize>, cores: usize) -> Arc<MemberShares> {
         Arc::new(MemberShares {
             budgets: sizes.map(|size| Budget::new(*size, cores)),
-            spare: Arc::new(Semaphore::new(sizes.responses / SPARE_DIVISOR)),
+            extra: Arc::new(Semaphore::new(sizes.responses / EXTRA_DIVISOR)),
             owners: Mutex::default(),
             contention: Contention::default(),
             waiting_cores: AtomicUsize::new(0),
@@ -207,8 +207,8 @@ impl Shares {
         self.next.get()
     }
 
-    fn owner_spare_bytes(&self) -> usize {
-        self.pools.responses.size() / OWNER_SPARE_DIVISOR
+    fn owner_extra_bytes(&self) -> usize {
+        self.pools.responses.size() / OWNER_EXTRA_DIVISOR
     }
 
     fn owner(&self, key: OwnerKey) -> Rc<Owner> {
@@ -216,8 +216,8 @@ impl Shares {
         owners.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let mut all = self.member.owners.lock().unwrap_or_else(PoisonError::into_inner);
             let totals = all.get(&key).and_then(std::sync::Weak::upgrade).unwrap_or_else(|| {
-                let spare = Arc::new(Semaphore::new(self.owner_spare_bytes()));
-                Arc::new(OwnerTotals { streams: AtomicUsize::new(0), spare })
+                let extra = Arc::new(Semaphore::new(self.owner_extra_bytes()));
+                Arc::new(OwnerTotals { streams: AtomicUsize::new(0), extra })
             });
             insert(&mut all, key.clone(), Arc::downgrade(&totals), |it| it.strong_count() > 0);
             let owner = Rc::new(Owner {
@@ -329,17 +329,17 @@ impl Share {
         Arc::clone(&self.owner().keeps_values).acquire_owned().await.ok()
     }
 
-    /// Waits for spare memory, forever if `bytes` exceed what an owner may have.
-    async fn take_spare(&self, bytes: usize) -> Spare {
-        if bytes > self.shares.owner_spare_bytes() {
+    /// Waits for extra memory, forever if `bytes` exceed what an owner may have.
+    async fn take_extra(&self, bytes: usize) -> Extra {
+        if bytes > self.shares.owner_extra_bytes() {
             return std::future::pending().await;
         }
-        let take = async |spare: Arc<Semaphore>| {
-            spare.acquire_many_owned(bytes as u32).await.expect("it is never closed")
+        let take = async |extra: Arc<Semaphore>| {
+            extra.acquire_many_owned(bytes as u32).await.expect("it is never closed")
         };
-        let owner_part = take(Arc::clone(&self.owner().totals.spare)).await;
-        let member_part = take(Arc::clone(&self.shares.member.spare)).await;
-        Spare { _owner_part: owner_part, _member_part: member_part }
+        let owner_part = take(Arc::clone(&self.owner().totals.extra)).await;
+        let member_part = take(Arc::clone(&self.shares.member.extra)).await;
+        Extra { _owner_part: owner_part, _member_part: member_part }
     }
 
     /// The part of the owner's window that `work` takes, or `None` if no window applies.

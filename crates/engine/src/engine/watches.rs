@@ -140,7 +140,7 @@ impl Watches {
         self.hub.set_leader(core.order.leader().id().unwrap_or(0), core.term());
         let now = hub_now(core, core.turn_watermark());
         let mut actions = Vec::new();
-        self.hub.set_spare_memory_bytes(core.order.usage().memory.spare_bytes());
+        self.hub.set_unused_memory_bytes(core.order.usage().memory.unused_bytes());
         self.hub.check_denied(&core.control.auth, &mut actions);
         self.hub.advance(now, &mut actions);
         self.run_actions(core, reads, actions, fx);
@@ -176,7 +176,7 @@ impl Watches {
         let mut actions = Vec::new();
         match read {
             WatcherRead::History(events, next) => {
-                self.hub.set_spare_memory_bytes(core.order.usage().memory.spare_bytes());
+                self.hub.set_unused_memory_bytes(core.order.usage().memory.unused_bytes());
                 self.hub.history(watcher, events, next, &mut actions);
             }
             WatcherRead::Registered(events) => self.hub.registered(watcher, events, &mut actions),

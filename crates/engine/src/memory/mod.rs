@@ -31,14 +31,14 @@ fn loan_bytes(stored_bytes_max: u64) -> u64 {
 }
 
 /// What one large operation may borrow on a member that has `stored_bytes` of `stored_bytes_max`.
-pub(crate) fn spare_bytes(stored_bytes_max: u64, stored_bytes: u64) -> u64 {
+pub(crate) fn unused_bytes(stored_bytes_max: u64, stored_bytes: u64) -> u64 {
     stored_bytes_max.saturating_sub(stored_bytes).saturating_add(loan_bytes(stored_bytes_max))
 }
 
 /// The largest deletion on such a member. Its tombstones are new versions, so it also has a part of
 /// their budget. A full member can therefore still delete its keys, in several requests.
 pub(crate) fn deletion_bytes_max(stored_bytes_max: u64, stored_bytes: u64) -> u64 {
-    spare_bytes(stored_bytes_max, stored_bytes).saturating_add(stored_bytes_max / 8)
+    unused_bytes(stored_bytes_max, stored_bytes).saturating_add(stored_bytes_max / 8)
 }
 
 /// The engine's budgets, in bytes.

@@ -11,7 +11,7 @@ use crate::memory;
 /// The state of this member's memory.
 pub(crate) struct MemoryState {
     pub stored_bytes: u64,
-    pub spare_bytes: u64,
+    pub unused_bytes: u64,
     pub is_full: bool,
     pub is_short: bool,
     pub holds_deletions: bool,
@@ -23,7 +23,7 @@ pub(crate) struct MemoryState {
 #[derive(Debug)]
 pub struct MemoryUse {
     stored_bytes: AtomicU64,
-    spare_bytes: AtomicU64,
+    unused_bytes: AtomicU64,
     is_full: AtomicBool,
     is_short: AtomicBool,
     holds_deletions: AtomicBool,
@@ -43,7 +43,7 @@ impl Default for MemoryUse {
     fn default() -> MemoryUse {
         MemoryUse {
             stored_bytes: 0.into(),
-            spare_bytes: u64::MAX.into(),
+            unused_bytes: u64::MAX.into(),
             is_full: false.into(),
             is_short: false.into(),
             holds_deletions: false.into(),
@@ -60,7 +60,7 @@ impl Default for MemoryUse {
 impl MemoryUse {
     pub(crate) fn publish(&self, state: MemoryState) {
         self.stored_bytes.store(state.stored_bytes, Relaxed);
-        self.spare_bytes.store(state.spare_bytes, Relaxed);
+        self.unused_bytes.store(state.unused_bytes, Relaxed);
         self.is_full.store(state.is_full, Relaxed);
         self.is_short.store(state.is_short, Relaxed);
         self.holds_deletions.store(state.holds_deletions, Relaxed);
@@ -73,8 +73,8 @@ impl MemoryUse {
 
     /// What a large operation may borrow, after the deletions; see
     /// [`MemoryPlan::loans`](memory::MemoryPlan::loans).
-    pub fn spare_bytes(&self) -> u64 {
-        self.spare_bytes.load(Relaxed).saturating_sub(self.deleting_bytes.load(Relaxed))
+    pub fn unused_bytes(&self) -> u64 {
+        self.unused_bytes.load(Relaxed).saturating_sub(self.deleting_bytes.load(Relaxed))
     }
 
     /// Whether this member has no memory for further writes. That rejects none by itself: the leader

@@ -27,9 +27,9 @@ use atomic_waker::AtomicWaker;
 
 use super::footprint::Footprint;
 
-/// A [`Cause::Shortage`] spares an owner's smallest connections, up to this total. It suffices for a
+/// A [`Cause::Shortage`] exempts an owner's smallest connections, up to this total. It suffices for a
 /// client with a few streams.
-const SPARED_BYTES: usize = 64 << 10;
+const EXEMPT_BYTES: usize = 64 << 10;
 
 /// A request to close the largest holders of the whole member, until they held `bytes` together. The
 /// default ends a series of requests.
@@ -187,9 +187,9 @@ impl Registry {
             own = Some(entries.values().map(|entry| entry.holding(core, relief.cause)).collect());
         }
         let holdings = self.memory.exchange(own).unwrap_or_default();
-        let spared_bytes = if relief.cause == Cause::Shortage { SPARED_BYTES } else { 0 };
+        let exempt_bytes = if relief.cause == Cause::Shortage { EXEMPT_BYTES } else { 0 };
         let mut closed_bytes = 0;
-        for holding in rank(holdings, spared_bytes) {
+        for holding in rank(holdings, exempt_bytes) {
             if closed_bytes >= relief.bytes {
                 break;
             }
@@ -218,7 +218,7 @@ impl Registry {
 }
 
 /// Returns the connections that may be picked, in the order in which they are.
-fn rank(mut holdings: Vec<Holding>, spared_bytes: usize) -> impl Iterator<Item = Holding> {
+fn rank(mut holdings: Vec<Holding>, exempt_bytes: usize) -> impl Iterator<Item = Holding> {
     holdings.sort_unstable_by_key(|it| (it.owner, it.bytes, it.number, it.core));
     let mut ranked = Vec::new();
     for owned in holdings.chunk_by(|one, next| one.owner == next.owner) {
@@ -226,7 +226,7 @@ fn rank(mut holdings: Vec<Holding>, spared_bytes: usize) -> impl Iterator<Item =
         let mut owner_bytes = 0;
         for holding in owned {
             owner_bytes += holding.bytes;
-            if owner_bytes > spared_bytes {
+            if owner_bytes > exempt_bytes {
                 ranked.push((owner_bytes, *holding));
             }
         }

@@ -127,7 +127,7 @@ fn a_small_client_is_never_picked_even_at_the_address_of_a_large_one() {
 }
 
 #[test]
-fn a_core_spares_its_connections_if_another_has_larger_holders() {
+fn a_core_keeps_its_connections_if_another_has_larger_holders() {
     let [first, second] = cores();
     let all = [first.connect(1, 3 * MIB), first.connect(2, MIB), second.connect(2, 2500 << 10)];
     for _ in 0..2 {

@@ -193,7 +193,7 @@ pub(super) async fn serve<C: Service>(
         failed_moves: 0,
         unread: None,
         streams: 0,
-        spare_streams: 0,
+        available_streams: 0,
         has_rejected: false,
     };
     poll_fn(|cx| driver.poll(cx, ticket)).await
@@ -228,7 +228,7 @@ struct Driver<'a, C> {
     /// How many of the core's open streams belong to this connection.
     streams: usize,
     /// How many more streams this connection may open before its limit is recomputed.
-    spare_streams: usize,
+    available_streams: usize,
     /// Whether a stream was rejected for lack of memory. Only the first rejection is logged.
     has_rejected: bool,
 }
@@ -315,7 +315,8 @@ impl<C: Service> Driver<'_, C> {
         let mut connection = self.wire.connection.borrow_mut();
         let before = std::mem::replace(&mut self.streams, connection.open_streams());
         let owned = share(&self.origin.memory).set_streams(self.streams);
-        self.spare_streams = self.front.streams.change(before, self.streams, owned) - self.streams;
+        self.available_streams =
+            self.front.streams.change(before, self.streams, owned) - self.streams;
         let waiting_bytes = connection.output().len() + self.socket.output_bytes();
         let table_bytes = self.wire.parked.memory_bytes();
         let bytes = connection.memory_bytes() + table_bytes + self.socket.buffer_bytes();
@@ -480,13 +481,13 @@ impl<C: Service> Driver<'_, C> {
             let head_bytes =
                 2 * request.head.len_bytes() + FIELD_BYTES * request.head.field_count();
             let held = self.origin.memory.hold_request(head_bytes + timeout_bytes);
-            let is_rejected = held.is_err() || self.spare_streams == 0;
+            let is_rejected = held.is_err() || self.available_streams == 0;
             let exchange = Exchange::new(self.wire, request.stream, held.ok().flatten());
             if is_rejected {
                 self.reject(&request.head, &exchange);
                 continue;
             }
-            self.spare_streams -= 1;
+            self.available_streams -= 1;
             self.unstarted.push_back((request, exchange));
         }
         Ok(ReadOutcome::Something)

@@ -40,9 +40,9 @@ impl Streams {
         let free = self.max.saturating_sub(open + elsewhere);
         // After opening n more streams, the connection may hold twice what remains free
         // (now + n <= 2 * (free - n)), and its owner three times (owned + n <= 3 * (free - n)).
-        let connection_spare = (2 * free).saturating_sub(now) / 3;
-        let owner_spare = (3 * free).saturating_sub(owned) / 4;
-        (now + connection_spare.min(owner_spare)).max(STREAMS_MIN)
+        let connection_available = (2 * free).saturating_sub(now) / 3;
+        let owner_available = (3 * free).saturating_sub(owned) / 4;
+        (now + connection_available.min(owner_available)).max(STREAMS_MIN)
     }
 }
 

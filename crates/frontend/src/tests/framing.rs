@@ -192,7 +192,7 @@ fn a_chunk_is_charged_while_it_has_further_messages_and_no_message_keeps_it() {
 }
 
 #[test]
-fn a_partial_message_is_charged_for_its_capacity_and_has_none_to_spare_at_the_end() {
+fn a_partial_message_is_charged_for_its_capacity_and_has_no_excess_at_the_end() {
     let budget = account(1 << 20);
     let accounts = &budget.share().expect("a connection").accounts;
     let held = || accounts.requests.held() + accounts.connections.held();

@@ -337,7 +337,7 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// Takes the entire body, if it has been received completely. It has no spare capacity.
+    /// Takes the entire body, if it has been received completely. It has no excess capacity.
     pub fn take_whole(&mut self, id: u32) -> Option<Bytes> {
         let stream = self.streams.get_mut(&id).filter(|stream| stream.is_received)?;
         let data = std::mem::take(&mut stream.body);
@@ -346,7 +346,7 @@ impl<D: Buf> Connection<D> {
         Some(data.into_boxed_slice().into())
     }
 
-    /// Takes the buffered data, without spare capacity; `None` at the end of the stream. Fails if the
+    /// Takes the buffered data, without excess capacity; `None` at the end of the stream. Fails if the
     /// stream was reset.
     pub fn poll_data(
         &mut self,

@@ -35,9 +35,9 @@ const fn codes() -> Codes {
             if LENGTHS[symbol] as usize == bits {
                 codes.symbols[place] = symbol as u16;
                 if bits <= SHORT_BITS {
-                    let spare = SHORT_BITS - bits;
-                    let mut at = (code as usize) << spare;
-                    while at >> spare == code as usize {
+                    let free_bits = SHORT_BITS - bits;
+                    let mut at = (code as usize) << free_bits;
+                    while at >> free_bits == code as usize {
                         codes.short[at] = (symbol as u8, bits as u8);
                         at += 1;
                     }

@@ -38,7 +38,8 @@ fn a_checkpoint_is_copied_from_a_member_that_cannot_be_dialed() {
         let (one, _two) = hidden_pair(CLOSED_PORT).await;
         let known = members(1, &[&CLOSED_PORT.to_owned(); 2]);
         let client = CheckpointClient::new(&known, LANES, Arc::default(), Timeouts::default());
-        let mut peer = wait_for("a spare is there", || client.connect(&one.links[0].route(2)).ok());
+        let mut peer =
+            wait_for("a fallback is there", || client.connect(&one.links[0].route(2)).ok());
         peer.write_all(&[2]).expect("sent");
         assert_eq!(io::copy(&mut peer, &mut io::sink()).expect("all of it"), 2 << 20);
     });
@@ -61,12 +62,12 @@ fn a_port_that_was_always_closed_is_no_sign_of_an_exit() {
 }
 
 #[test]
-fn an_exit_is_detected_if_the_spare_notices_it_first() {
+fn an_exit_is_detected_if_the_fallback_notices_it_first() {
     run(async {
         let (mut one, two) = pair(2).await;
         let addresses = peer_addresses(&one);
         drop(two);
-        wait_until("the spare's dial has failed", || addresses.spare_failure().is_some());
+        wait_until("the fallback's dial has failed", || addresses.fallback_failure().is_some());
         until([&mut one], |[one]| one.has_seen_exit(2)).await;
     });
 }

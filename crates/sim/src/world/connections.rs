@@ -1,5 +1,5 @@
 //! Connections between members, which the server's own handshake establishes. A member reaches a
-//! peer only at the address in its own membership, or on a spare connection from it.
+//! peer only at the address in its own membership, or on a fallback connection from it.
 
 use std::io;
 
@@ -94,11 +94,11 @@ impl World {
     pub(super) fn dial(&mut self, from: usize, peer: u64, kind: Kind) -> Result<(), DialError> {
         let to = peer as usize - 1;
         let can_dial = self.has_address(from, to) && !self.is_firewalled(from, to);
-        let is_open = can_dial || kind != Kind::Spare && self.has_spare(from, to);
+        let is_open = can_dial || kind != Kind::Fallback && self.has_fallback(from, to);
         if !is_open || !self.network.is_reachable(from, to) {
             return Err(DialError::Unreachable);
         }
-        probe_if("a member connects on a spare connection", !can_dial);
+        probe_if("a member connects on a fallback connection", !can_dial);
         let dialer = &self.members[from];
         let acceptor = &self.members[to];
         let greeter = match kind {
@@ -138,31 +138,31 @@ impl World {
         self.members.get(to).zip(link).is_some_and(|(member, link)| member.listens_at(&link.urls))
     }
 
-    /// The firewall spares those dials without which the cluster could not be expected to work. A
-    /// member that has lost its data gets no spare connection, and must dial to learn why.
+    /// The firewall allows those dials without which the cluster could not be expected to work. A
+    /// member that has lost its data gets no fallback connection, and must dial to learn why.
     fn is_firewalled(&self, from: usize, to: usize) -> bool {
         let dialer = &self.members[from];
         let list = self.members[to].list();
         self.members[to].id == self.settings.undialable
-            && self.take_spares(from, to)
+            && self.take_fallbacks(from, to)
             && self.has_address(to, from)
             && list.members.iter().any(|member| member.id == dialer.id)
             && list.directory_ids.get(&dialer.id).is_none_or(|id| *id == dialer.directory_id)
     }
 
-    fn take_spares(&self, one: usize, other: usize) -> bool {
+    fn take_fallbacks(&self, one: usize, other: usize) -> bool {
         [one, other].iter().all(|at| {
             let member = self.members.get(*at);
             member.is_some_and(|it| !it.is_joining() && !it.is_removed)
         })
     }
 
-    /// Whether `to` has opened a spare connection to `from`, which it does once its others are open.
-    fn has_spare(&mut self, from: usize, to: usize) -> bool {
+    /// Whether `to` has opened a fallback connection to `from`, which it does once its others are open.
+    fn has_fallback(&mut self, from: usize, to: usize) -> bool {
         let id = self.members[from].id;
-        self.take_spares(from, to)
+        self.take_fallbacks(from, to)
             && self.members[to].transport.links.get(&id).is_some_and(|link| link.is_connected)
-            && self.dial(to, id, Kind::Spare).is_ok()
+            && self.dial(to, id, Kind::Fallback).is_ok()
     }
 
     /// Passes the encoded membership that follows the hellos, which is empty if it is withheld.

@@ -20,7 +20,7 @@ use super::{CoreIndex, World};
 use crate::member::Member;
 use crate::trace::Actor;
 
-const SPARE_HOSTS: u64 = 3;
+const EXTRA_HOSTS: u64 = 3;
 
 /// Every roster of the random phase tolerates the loss of one member.
 const ROSTER_MIN: usize = 3;
@@ -67,7 +67,7 @@ fn host_at(urls: &[String]) -> u64 {
 
 impl Hosts {
     pub(super) fn new(members: usize) -> Hosts {
-        let count = members as u64 + SPARE_HOSTS;
+        let count = members as u64 + EXTRA_HOSTS;
         Hosts { count, members: (1..).zip(0..members).collect(), ..Hosts::default() }
     }
 
@@ -357,13 +357,13 @@ impl World {
             self.send_roster(&roster, place);
             (0..self.random.below(30)).try_for_each(|_| self.work_for(100))?;
         }
-        // Only one host is spared, because a change in flight could make a quorum of two.
+        // Only one host is kept, because a change in flight could make a quorum of two.
         let voters = Voters::from(&self.configuration).voters;
         let survivor = voters[self.random.index(voters.len())] as usize - 1;
-        let (spared, wiped): (BTreeSet<u64>, BTreeSet<u64>) =
+        let (kept, wiped): (BTreeSet<u64>, BTreeSet<u64>) =
             (1..=self.hosts.count).partition(|host| self.running_member(*host) == Some(survivor));
         wiped.iter().for_each(|host| self.wipe(*host));
-        wiped.iter().for_each(|host| self.try_to_init(*host, &spared));
+        wiped.iter().for_each(|host| self.try_to_init(*host, &kept));
         (0..50).try_for_each(|_| self.work_for(100))?;
         if self.leader().is_some() || self.present().count() > 1 {
             return Err(self.stuck("a cluster without a quorum repairs itself").into());

@@ -4,7 +4,7 @@
 //!
 //! A client that does not read delays only its own watchers. Watchers that need to read history
 //! wait in a queue here until their client is within its share. The size of a read is known only
-//! afterwards. One that exceeds the share *borrows* the member's spare memory, and so leaves the
+//! afterwards. One that exceeds the share *borrows* the member's unused memory, and so leaves the
 //! budget to the other clients.
 
 use std::cell::Cell;
@@ -22,7 +22,7 @@ use crate::types::{CoreId, KeyRange};
 /// never wait for other clients.
 const SMALL_PARTS: usize = 1 << 13;
 
-/// A revision of up to this size is delivered however little memory is spare.
+/// A revision of up to this size is delivered however little memory is unused.
 const GUARANTEED_BYTES: usize = 2 << 20;
 
 /// The memory that the response to a history read needs.
@@ -40,8 +40,8 @@ pub(super) struct Demand {
 pub(super) enum Funding {
     /// The client's share of the budget.
     Share,
-    /// The member's spare memory.
-    Spare,
+    /// The member's unused memory.
+    Unused,
     /// Nowhere yet, because other responses have borrowed that.
     Later,
     /// It would not fit even alone.
@@ -53,7 +53,7 @@ pub(super) enum Funding {
 pub struct WatchBudgets {
     pub(super) memory: ResponseMemory,
     unread_bytes: Budget,
-    /// Only counts, because the spare memory varies.
+    /// Only counts, because the unused memory varies.
     borrowed_bytes: Budget,
     watchers: Budget,
     /// For each core, whether one of its clients waits for other clients to release memory.
@@ -149,7 +149,7 @@ pub(super) struct Shares {
     unread_bytes: Pool,
     borrowed_bytes: Pool,
     /// What the member can lend.
-    pub spare_bytes: usize,
+    pub unused_bytes: usize,
     watchers: Pool,
     core: CoreId,
     /// See [`WatchBudgets::is_waiting`].
@@ -169,7 +169,7 @@ impl Shares {
             watchers: Pool::new(&budgets.watchers),
             core,
             is_waiting: Arc::clone(&budgets.is_waiting),
-            spare_bytes: usize::MAX,
+            unused_bytes: usize::MAX,
             ..Shares::default()
         }
     }
@@ -228,7 +228,7 @@ impl Shares {
         self.funding_beside(account, demand, self.memory.used() - demand.assembled_bytes)
     }
 
-    /// Responses may borrow half of the spare memory together, and a single one all of it. An owner that
+    /// Responses may borrow half of the unused memory together, and a single one all of it. An owner that
     /// has borrowed already leaves most of that half to others.
     fn funding_beside(
         &self,
@@ -245,14 +245,14 @@ impl Shares {
             return Funding::Share;
         }
         let borrowed_bytes = (other_bytes + bytes).saturating_sub(budget_bytes);
-        let fits = borrowed_bytes + copy_bytes <= self.spare_bytes;
+        let fits = borrowed_bytes + copy_bytes <= self.unused_bytes;
         let has_borrowed = account.borrowed_bytes.held_by_owner() > 0;
-        if fits && borrowed_bytes <= self.spare_bytes / if has_borrowed { 8 } else { 2 } {
-            Funding::Spare
+        if fits && borrowed_bytes <= self.unused_bytes / if has_borrowed { 8 } else { 2 } {
+            Funding::Unused
         } else if has_borrowed || other_bytes > budget_bytes {
             Funding::Later
         } else if fits || assembled_bytes <= GUARANTEED_BYTES {
-            Funding::Spare
+            Funding::Unused
         } else {
             Funding::Never
         }

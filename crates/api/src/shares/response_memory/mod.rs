@@ -2,7 +2,7 @@
 //! before it is evaluated, and releases it once the client has received the response.
 //!
 //! A request that exceeds its connection's share of the [pool](cored_store::pool) waits, which
-//! delays only that connection. A [local](crate::shares) one also waits for spare memory, and takes
+//! delays only that connection. A [local](crate::shares) one also waits for extra memory, and takes
 //! whichever comes first.
 //!
 //! Stalls are measured in *rounds*, the ticks of a per-connection timer. A client that receives too
@@ -28,7 +28,7 @@ use futures_lite::future;
 
 use self::in_flight::InFlight;
 use crate::shares::request_memory::{PartialRequest, Requests, UNCHARGED_BYTES};
-use crate::shares::{Charge, Owner, Share, Shares, Spare, Ticket};
+use crate::shares::{Charge, Extra, Owner, Share, Shares, Ticket};
 use crate::status::Status;
 
 /// While others wait for memory, a client has this many rounds to receive each quarter of a
@@ -130,7 +130,7 @@ pub struct Reservation {
     /// Whether its call needs no quorum.
     is_local: bool,
     /// Set if `bytes` are not part of the pool.
-    spare: Option<Box<Spare>>,
+    extra: Option<Box<Extra>>,
     /// Set for backups and watch events, which always get the longer timeout, [`STALL_ROUNDS_MAX`].
     may_stall: bool,
     /// The round in which the response last made progress, or 0 before sending starts.
@@ -389,14 +389,14 @@ impl Holder {
         if !is_local {
             return from_pool.await;
         }
-        let from_spare = async {
-            let spare = self.share.take_spare(bytes).await;
+        let from_extra = async {
+            let extra = self.share.take_extra(bytes).await;
             let mut held = Reservation::new(self, 0);
-            held.spare = Some(Box::new(spare));
+            held.extra = Some(Box::new(extra));
             held.resize(bytes);
             held
         };
-        future::or(from_pool, from_spare).await
+        future::or(from_pool, from_extra).await
     }
 
     /// How many bytes must be free before this connection may reserve `bytes`.
@@ -516,7 +516,7 @@ impl Reservation {
     fn resize(&mut self, bytes: usize) {
         let Some(client) = &self.client else { return };
         let before = std::mem::replace(&mut self.bytes, bytes);
-        if self.spare.is_some() {
+        if self.extra.is_some() {
             return;
         }
         client.share.accounts.responses.change(before, bytes);
@@ -538,7 +538,7 @@ impl Reservation {
             return true;
         }
         let memory = &client.memory;
-        let fits = self.spare.is_none()
+        let fits = self.extra.is_none()
             && memory.queue.borrow().is_empty()
             && client.needs(bytes - self.bytes) <= memory.free();
         if fits {

@@ -104,7 +104,7 @@ fn small_requests_overtake_a_large_one_but_do_not_starve_it() {
 }
 
 #[test]
-fn local_reads_have_bounded_spare_memory() {
+fn local_reads_have_bounded_extra_memory() {
     let memory = TestMemory::new(1600, LONG);
     let accounts = [memory.account(), memory.account(), memory.account()];
     let blocked = must_send(&accounts[0], 1600);
@@ -115,12 +115,12 @@ fn local_reads_have_bounded_spare_memory() {
     };
     let mut too_large = read(0, 101);
     assert!(poll(&mut too_large).is_none());
-    let first = poll(&mut read(0, 100)).expect("spare memory");
+    let first = poll(&mut read(0, 100)).expect("extra memory");
     let mut second = read(0, 100);
     assert!(poll(&mut second).is_none(), "the owner has had its part");
     drop(first);
-    let _second = poll(&mut second).expect("spare memory");
-    let _other = poll(&mut read(1, 100)).expect("spare memory");
+    let _second = poll(&mut second).expect("extra memory");
+    let _other = poll(&mut read(1, 100)).expect("extra memory");
     let mut third = read(2, 100);
     assert!(poll(&mut third).is_none(), "the core has no more");
     drop(blocked);

@@ -27,7 +27,7 @@ impl Throttle {
         let stored_bytes = policy.stored_bytes();
         core.order.usage().memory.publish(MemoryState {
             stored_bytes,
-            spare_bytes: memory::spare_bytes(policy.memory.stored_bytes_max, stored_bytes),
+            unused_bytes: memory::unused_bytes(policy.memory.stored_bytes_max, stored_bytes),
             is_full: policy.full_memory().is_some(),
             is_short: policy.memory.is_short,
             holds_deletions: policy.holds_deletions(),

@@ -99,7 +99,7 @@ pub fn can_list<'a>(core: &Core, keys: impl Iterator<Item = &'a [u8]>) -> bool {
     // Estimate the memory of each key as its length plus the overhead of two `Bytes` handles.
     let bytes: usize = keys.map(|key| key.len() + 2 * size_of::<Bytes>()).sum();
     // The response is a second copy, and its JSON a third.
-    bytes <= GUARANTEED_BYTES || 3 * bytes as u64 <= core.order.usage().memory.spare_bytes()
+    bytes <= GUARANTEED_BYTES || 3 * bytes as u64 <= core.order.usage().memory.unused_bytes()
 }
 
 /// This core's compaction revision and range map version. A digest restarts if either changes.

@@ -230,7 +230,7 @@ impl<'a> BlockView<'a> {
             has_next_part: self.block.has_next_part,
             continues: self.block.continues,
         };
-        // Copy the bytes, so that the encoder's spare capacity does not stay in memory.
+        // Copy the bytes, so that the encoder's excess capacity does not stay in memory.
         ValidArchive(Bytes::copy_from_slice(&block.encode(Vec::new())))
     }
 

@@ -35,7 +35,7 @@ impl Hub {
     /// Handles a history read that ended in the middle of the revision it started in, before
     /// sub-revision `next_sub`. Buffers the events and requests the rest. If another watcher's
     /// revision is being assembled, this watcher waits and starts over later. Its stream
-    /// fails if the response becomes too large for a message or for the spare memory.
+    /// fails if the response becomes too large for a message or for the unused memory.
     ///
     /// `resumed` is this watcher's assembly from its previous read, if any. The caller took it out
     /// of `self.assembly` with `end_read`. If `self.assembly` is still set, it therefore belongs to

@@ -253,8 +253,8 @@ impl Hub {
 
     /// Sets how much memory responses may borrow. A stream fails with
     /// [`StreamError::NoMemory`] if a single revision's events need more.
-    pub fn set_spare_memory_bytes(&mut self, bytes: u64) {
-        self.shares.spare_bytes = bytes as usize;
+    pub fn set_unused_memory_bytes(&mut self, bytes: u64) {
+        self.shares.unused_bytes = bytes as usize;
     }
 
     /// Called before `Hub::matched` for an incomplete event at revision `pin + 1`: the placeholder

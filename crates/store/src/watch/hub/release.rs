@@ -124,7 +124,7 @@ impl Hub {
     }
 
     /// When [`Hub::advance`] must next be called: for progress notifications and requests, or for
-    /// watchers that wait, because the spare memory changes without notice.
+    /// watchers that wait, because the unused memory changes without notice.
     pub fn next_due_ms(&self) -> u64 {
         if self.shares.has_waiting() {
             return 0;

@@ -6,10 +6,10 @@ use super::*;
 fn a_stream_fails_if_a_revision_does_not_fit_in_memory() {
     let value = "v".repeat(1 << 20);
     // The number of events that are read until the stream fails, or 20.
-    let read_events = |fragment, spare_mib: u64| {
+    let read_events = |fragment, unused_mib: u64| {
         let config = HubConfig { responses_bytes_max: 1 << 20, ..HubConfig::default() };
         let mut harness = Harness::with(5, config);
-        harness.hub.set_spare_memory_bytes(spare_mib << 20);
+        harness.hub.set_unused_memory_bytes(unused_mib << 20);
         harness.create(pb::WatchCreateRequest { start_revision: 5, fragment, ..on("a") });
         harness.response();
         for sub in 0..20 {
@@ -25,8 +25,8 @@ fn a_stream_fails_if_a_revision_does_not_fit_in_memory() {
         }
         20
     };
-    assert_eq!([0, 18, 50].map(|spare_mib| read_events(false, spare_mib)), [2, 9, 20]);
-    assert_eq!([0, 22].map(|spare_mib| read_events(true, spare_mib)), [2, 20]);
+    assert_eq!([0, 18, 50].map(|unused_mib| read_events(false, unused_mib)), [2, 9, 20]);
+    assert_eq!([0, 22].map(|unused_mib| read_events(true, unused_mib)), [2, 20]);
 }
 
 #[test]

@@ -102,13 +102,13 @@ fn a_client_that_does_not_read_leaves_half_of_the_memory_to_others() {
 #[test]
 fn unread_responses_that_exceed_the_budget_borrow_and_delay_no_small_ones() {
     let mut clients = Clients::new();
-    clients.hub.set_spare_memory_bytes(1_000_000);
+    clients.hub.set_unused_memory_bytes(1_000_000);
     clients.value_bytes = 250_000;
     for client in 10..20 {
         clients.watch_from_the_first_revision(client, client);
     }
     let served = |clients: &Clients| (10..20).filter(|it| clients.has_history(*it)).count();
-    assert_eq!(served(&clients), 2, "the budget and half of the spare memory");
+    assert_eq!(served(&clients), 2, "the budget and half of the unused memory");
 
     clients.value_bytes = 1000;
     clients.watch_from_the_first_revision(HEALTHY, 0);
@@ -121,9 +121,9 @@ fn unread_responses_that_exceed_the_budget_borrow_and_delay_no_small_ones() {
 }
 
 #[test]
-fn an_owner_that_does_not_read_leaves_spare_memory_to_others() {
+fn an_owner_that_does_not_read_leaves_unused_memory_to_others() {
     let mut clients = Clients::new();
-    clients.hub.set_spare_memory_bytes(1_000_000);
+    clients.hub.set_unused_memory_bytes(1_000_000);
     clients.value_bytes = 200_000;
     for client in 10..50 {
         clients.input(client, WatchInput::Open { client, owner: STALLED });

@@ -1,12 +1,12 @@
 //! Reaches a member that cannot be dialed, for example because its address has changed, or because of
 //! a firewall. It is enough that it can dial this one.
 //!
-//! Each member keeps one *spare* connection open to each peer. A peer whose own dial fails takes that
+//! Each member keeps one *fallback* connection open to each peer. A peer whose own dial fails takes that
 //! connection instead, and runs its usual handshake on it. The member then opens the next.
 //!
 //! ```text
-//! b   dials a, as a spare ─▶ waits ──────────────────────▶ accepts ─▶ dials the next spare
-//! a             keeps it          its dial of b fails ─▶ sends its hello on the spare
+//! b   dials a, as a fallback ─▶ waits ───────────────────▶ accepts ─▶ dials the next fallback
+//! a             keeps it          its dial of b fails ─▶ sends its hello on the fallback
 //! ```
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -17,9 +17,9 @@ use cored_handshake::Hello;
 use super::error::Error;
 use super::socket::Connection;
 
-/// The spare connection from one peer.
+/// The fallback connection from one peer.
 #[derive(Debug, Default)]
-pub(super) struct Spare {
+pub(super) struct Fallback {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -27,14 +27,14 @@ pub(super) struct Spare {
 #[derive(Debug, Default)]
 struct State {
     connection: Option<Connection>,
-    /// Set while the peer is replacing a spare that was taken.
+    /// Set while the peer is replacing a fallback that was taken.
     expected_until: Option<Instant>,
-    /// Whether the latest connection to the peer was made on a spare. Each dial might take a timeout
-    /// to fail, so spares then come first.
+    /// Whether the latest connection to the peer was made on a fallback. Each dial might take a timeout
+    /// to fail, so fallbacks then come first.
     is_relied_on: bool,
 }
 
-impl Spare {
+impl Fallback {
     /// Keeps a connection whose hellos are verified, in place of any earlier one.
     pub(super) fn keep(&self, connection: Connection) {
         self.state().connection = Some(connection);
@@ -51,7 +51,7 @@ impl Spare {
         self.state().is_relied_on
     }
 
-    /// Exchanges hellos with the peer, by `dial` or on a spare. If both fail, the error is that of `dial`.
+    /// Exchanges hellos with the peer, by `dial` or on a fallback. If both fail, the error is that of `dial`.
     pub(super) fn connect_or(
         &self,
         own: &Hello,
@@ -77,7 +77,7 @@ impl Spare {
         None
     }
 
-    /// Waits only for the successor of a spare that was just taken.
+    /// Waits only for the successor of a fallback that was just taken.
     fn take(&self) -> Option<Connection> {
         let mut state = self.state();
         loop {
