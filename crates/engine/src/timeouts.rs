@@ -63,6 +63,9 @@ pub struct Timeouts {
     pub connect_ms: u64,
     pub handshake_ms: u64,
     pub hello_ms: u64,
+    /// How long the connections with a removed member stay open for the notice of its removal, which
+    /// waits for the disk, and for the response if it has requested that removal itself.
+    pub removal_ms: u64,
     /// The kernel closes a connection whose data is unacknowledged for this long.
     pub unacknowledged_ms: u64,
     /// The copy of a checkpoint fails if it makes no progress for this long.
@@ -96,6 +99,7 @@ impl Timeouts {
             connect_ms: election_ms,
             handshake_ms: 5 * election_ms,
             hello_ms: 2 * election_ms,
+            removal_ms: 2 * election_ms,
             unacknowledged_ms: 5 * election_ms,
             copy_ms: (4 * election_ms).max(20_000),
             leaders_checkpoint_ms: 5 * election_ms,

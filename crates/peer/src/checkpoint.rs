@@ -12,7 +12,7 @@ use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 
 use super::dial::connect;
-use super::fallback::Fallback;
+use super::peer::Addresses;
 use super::socket::Connection;
 
 /// Serves the checkpoint request of a member that runs the given release.
@@ -22,14 +22,13 @@ pub type CheckpointServer = Box<dyn Fn(Connection, Release) -> io::Result<()> + 
 #[derive(Debug)]
 pub struct Route {
     pub member: u64,
-    pub(super) urls: Vec<String>,
-    pub(super) fallback: Arc<Fallback>,
+    pub(super) addresses: Arc<Addresses>,
 }
 
 impl Route {
     /// Only by its URLs, for a process that its peers do not connect to yet.
     pub fn to(member: &pb::Member) -> Route {
-        Route { member: member.id, urls: member.peer_ur_ls.clone(), fallback: Arc::default() }
+        Route { member: member.id, addresses: Arc::new(Addresses::new(member)) }
     }
 }
 
@@ -56,14 +55,15 @@ impl CheckpointClient {
     /// Fails if the member is unreachable or not a member of this cluster.
     pub fn connect(&self, route: &Route) -> io::Result<Connection> {
         let own = self.greeter.hello(route.member, Kind::Checkpoint);
-        let dial = || connect(&route.urls, &own, &self.tls, self.timeouts, &|_| ());
-        let (connection, theirs) =
-            route.fallback.connect_or(&own, dial).map_err(io::Error::other)?;
+        let dial = || connect(&route.addresses.urls(), &own, &self.tls, self.timeouts, &|_| ());
+        let (mut connection, theirs) =
+            route.addresses.fallback.connect_or(&own, dial).map_err(io::Error::other)?;
         theirs.verdict().map_err(io::Error::other)?;
         self.greeter
             .conclude(own, theirs)
             .and_then(|greeting| greeting.checked)
             .map_err(io::Error::other)?;
+        route.addresses.register(&mut connection)?;
         connection.for_copy()
     }
 }

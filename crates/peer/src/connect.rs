@@ -20,7 +20,7 @@ use super::events::{Event, EventQueues};
 use super::fallback::Fallback;
 use super::listen::Acceptor;
 use super::member_list::MemberList;
-use super::peer::{Addresses, ConnectorEvent, DialFailure, Peer, WaitingFallback};
+use super::peer::{Addresses, ConnectorEvent, DialFailure, Peer};
 use super::socket::Connection;
 
 /// Initial backoff between connection attempts, doubled after each failure. The first attempt after
@@ -47,7 +47,6 @@ pub(super) struct Connector {
     wait: Duration,
     /// When to open a [fallback](super::fallback), unless there is one or a dial for it.
     next_fallback: Option<Instant>,
-    waiting_fallback: Option<WaitingFallback>,
 }
 
 /// What the threads of all dials to one peer share.
@@ -92,7 +91,6 @@ impl Connector {
             next_dial: Instant::now(),
             wait: WAIT_MIN,
             next_fallback: Some(Instant::now()),
-            waiting_fallback: None,
         };
         (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
     }
@@ -110,12 +108,23 @@ impl Connector {
 
     fn run(mut self) {
         while self.step().is_continue() {}
-        self.dialer.list.forget_peer(self.dialer.to);
+        let Dialer { to, addresses, list, events, .. } = &*self.dialer;
+        if addresses.is_removed() {
+            // Nothing that the peer does can extend this time.
+            thread::sleep(Duration::from_millis(list.timeouts.removal_ms));
+            for core in 0..events.cores() {
+                events.push(core, Event::Removed(*to));
+            }
+        }
+        addresses.remove();
+        list.forget_peer(*to);
     }
 
-    /// Starts a dial or handles an event. Breaks once all cores have stopped, or the peer is both
-    /// removed and unreachable.
+    /// Starts a dial or handles an event. Breaks once all cores have stopped, or the peer is removed.
     fn step(&mut self) -> ControlFlow<()> {
+        if self.dialer.addresses.is_removed() {
+            return ControlFlow::Break(());
+        }
         let noticed = match self.next() {
             None => self.noticed.recv().map_err(|_| RecvTimeoutError::Disconnected),
             Some((_, due)) if Instant::now() < due => {
@@ -125,9 +134,10 @@ impl Connector {
         };
         match noticed {
             Ok(event) => self.handle(event),
-            Err(RecvTimeoutError::Timeout) => ControlFlow::Continue(()),
-            Err(RecvTimeoutError::Disconnected) => ControlFlow::Break(()),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return ControlFlow::Break(()),
         }
+        ControlFlow::Continue(())
     }
 
     /// What to dial next, and when.
@@ -170,13 +180,14 @@ impl Connector {
             _ => dialer.offer_fallback(send),
         };
         match (thread::Builder::new().name("dial".into()).spawn(run), kind) {
-            (Ok(_), _) => ControlFlow::Continue(()),
+            (Ok(_), _) => {}
             (Err(error), Kind::Core(core)) => self.handle_failure(core, &error.into()),
             (Err(_), _) => self.handle(ConnectorEvent::FallbackLost),
         }
+        ControlFlow::Continue(())
     }
 
-    fn handle(&mut self, event: ConnectorEvent) -> ControlFlow<()> {
+    fn handle(&mut self, event: ConnectorEvent) {
         match event {
             ConnectorEvent::Ended(core) => self.missing.extend([core]),
             // The peer has just started, so skip the backoff.
@@ -193,51 +204,30 @@ impl Connector {
                     *due = Instant::now();
                 }
             }
-            ConnectorEvent::Dialed(core, Err(error)) => return self.handle_failure(core, &error),
-            ConnectorEvent::FallbackOpened(fallback) => self.waiting_fallback = Some(fallback),
-            ConnectorEvent::FallbackTaken => {
-                self.waiting_fallback.take().into_iter().for_each(WaitingFallback::leave_open);
-                self.next_fallback = Some(Instant::now());
-            }
-            ConnectorEvent::Abandoned => return self.stop_if_removed(),
-            ConnectorEvent::FallbackLost => {
-                self.waiting_fallback = None;
-                self.next_fallback = Some(Instant::now() + WAIT_MAX);
-                return self.stop_if_removed();
-            }
+            ConnectorEvent::Dialed(core, Err(error)) => self.handle_failure(core, &error),
+            ConnectorEvent::FallbackTaken => self.next_fallback = Some(Instant::now()),
+            ConnectorEvent::FallbackLost => self.next_fallback = Some(Instant::now() + WAIT_MAX),
+            // It only wakes this thread.
+            ConnectorEvent::Removed => {}
         }
-        ControlFlow::Continue(())
     }
 
-    fn handle_failure(&mut self, core: u16, error: &Error) -> ControlFlow<()> {
+    fn handle_failure(&mut self, core: u16, error: &Error) {
         self.dials -= 1;
         self.missing.insert(core);
         // A proxy that drops its connections also interrupts their handshakes, so only the second
         // one counts. Concurrent failures count once.
         let is_first_close = matches!(error, Error::Closed) && self.closed_once.insert(core);
         if is_first_close || Instant::now() < self.next_dial {
-            return ControlFlow::Continue(());
+            return;
         }
         // A closed port does not show an exit if it was also closed while the peer was running.
         let cause =
             if self.dialer.fallback().is_relied_on() { Cause::Unknown } else { error.cause() };
         self.dialer.events.disconnected(self.dialer.to, cause);
-        self.stop_if_removed()?;
         self.dialer.report(error);
         self.wait = WAIT_MAX.min(2 * self.wait);
         self.next_dial = Instant::now() + self.wait;
-        ControlFlow::Continue(())
-    }
-
-    fn stop_if_removed(&self) -> ControlFlow<()> {
-        let Dialer { to, addresses, events, .. } = &*self.dialer;
-        if !addresses.is_removed() {
-            return ControlFlow::Continue(());
-        }
-        for core in 0..events.cores() {
-            events.push(core, Event::Removed(*to));
-        }
-        ControlFlow::Break(())
     }
 }
 
@@ -261,7 +251,7 @@ impl Dialer {
             let (mut connection, theirs) = dialed?;
             self.conclude(&mut connection, own, theirs)?;
             self.fallback().note_dialed();
-            send(ConnectorEvent::FallbackOpened(WaitingFallback::of(&connection.tcp)?));
+            self.addresses.register(&mut connection)?;
             let theirs = connection.await_hello()?;
             Ok((connection, theirs))
         };

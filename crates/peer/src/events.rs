@@ -35,7 +35,7 @@ pub(super) enum Event {
     Replaced(u64),
     /// A connection with the member closed or could not be opened. Messages may be lost.
     Disconnected(u64, Cause),
-    /// A removed member is unreachable, and is not dialed again. The core forgets it.
+    /// The core closes its connections with a removed member, and forgets it.
     Removed(u64),
 }
 

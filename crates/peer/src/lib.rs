@@ -2,7 +2,8 @@
 //! members.
 //!
 //! **Invariants.** Messages are exchanged only after a handshake has verified both identities, and
-//! every frame has a checksum. A slow peer never blocks a core.
+//! every frame has a checksum. A slow peer never blocks a core. Connections end with the membership:
+//! see [`Links::configure`].
 //!
 //! **It must not know** about clients or the data directory.
 //!
@@ -91,9 +92,9 @@ pub struct Layout {
 
 /// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each:
 /// per core and peer, two incoming connections, and two outgoing ones with two descriptors each.
-/// Each peer also has a fallback connection in each direction, with three descriptors together.
+/// Each peer also has a fallback connection in each direction, with two descriptors each.
 pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
-    listen::files_max(listeners) + (6 * usize::from(cores) + 3) * others
+    listen::files_max(listeners) + (6 * usize::from(cores) + 4) * others
 }
 
 /// Starts the threads that dial the other members and accept connections on `listeners`. Returns

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use cored_engine::PeerMessage;
 use cored_engine::lane::Cut;
+use cored_engine::request::Error;
 use cored_handshake::CORES_MAX;
 use cored_net::tcp::Retransmissions;
 use cored_store::format_version::Release;
@@ -123,8 +124,18 @@ impl Link {
         self.retransmissions = Retransmissions::default();
     }
 
-    /// Buffers a message until the end of the turn; see [`Outgoing::push`].
+    /// Buffers a message until the end of the turn; see [`Outgoing::push`]. A removed member gets
+    /// only the notice of its removal, and responses.
     pub(super) fn push(&mut self, message: PeerMessage) -> Option<UnsentRequest> {
+        if self.addresses.is_removed() {
+            match message {
+                PeerMessage::Members(_) | PeerMessage::Reply { .. } => {}
+                PeerMessage::Forward { requester, .. } => {
+                    return Some((requester, Error::NoLeader));
+                }
+                _ => return None,
+            }
+        }
         if matches!(message, PeerMessage::Raft(LaneId(0), _))
             && now_ms() < self.stalled_until_ms.load(Relaxed)
         {
@@ -181,6 +192,9 @@ impl Link {
 
     /// Keeps the connections alive, detects a stall, and updates the link's metrics.
     pub(super) fn tick(&mut self) {
+        if self.addresses.is_removed() {
+            return;
+        }
         let now_ms = now_ms();
         let end_offset = self.data.end_offset();
         let elapsed_ms = now_ms - std::mem::replace(&mut self.ticked_ms, now_ms);
@@ -210,7 +224,8 @@ impl Link {
 
     /// Sends a ping if one is due. Its number is its send time.
     pub(super) fn ping(&mut self) {
-        if self.ticked_ms >= self.pinged_ms + PING_INTERVAL_MS && self.control.is_connected() {
+        let is_due = self.ticked_ms >= self.pinged_ms + PING_INTERVAL_MS;
+        if is_due && self.control.is_connected() && !self.addresses.is_removed() {
             self.pinged_ms = self.ticked_ms;
             self.control.push(PeerMessage::Ping(unix_us()));
         }

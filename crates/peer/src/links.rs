@@ -10,6 +10,7 @@ use cored_config::tls::Tls;
 use cored_engine::request::Error;
 use cored_engine::{Health, Input, Invitation, PeerMessage};
 use cored_handshake::Hello;
+use cored_proto::etcdserverpb as pb;
 use cored_store::auth::IssuedToken;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
@@ -24,7 +25,7 @@ use super::link::Link;
 use super::listen::Acceptor;
 use super::member_list::MemberList;
 use super::outgoing::{Outgoing, UnsentRequest};
-use super::peer::{ConnectorEvent, Peer};
+use super::peer::Peer;
 
 /// Members ping each other twice a second, but an idle one only at its ticks, once a second.
 const SILENT_MS: u64 = 2500;
@@ -48,9 +49,7 @@ pub struct LinksSetup {
 #[derive(Default)]
 pub struct Links {
     pub(super) setup: Option<LinksSetup>,
-    /// A removed member keeps its link until it is silent or cannot be dialed. Nothing remains of it
-    /// then, and a connection without a link is closed. If it still runs, it redials, and learns of its
-    /// removal from the handshake.
+    /// A connection without a link is closed.
     pub(super) to: Vec<Link>,
     from: Vec<Incoming>,
     has_had_peers: bool,
@@ -129,14 +128,6 @@ impl Links {
             to.ping();
             let is_copying = setup.listening.is_sending_checkpoint(to.member);
             to.counts.is_copying_checkpoint.set(is_copying.into());
-            // The kernel of a member that hangs keeps its connections open forever.
-            if to.addresses.is_removed()
-                && to.silent_ms() >= SILENT_MS
-                && let Some(peer) = setup.peers.iter().find(|peer| peer.id == to.member)
-            {
-                // Its thread may have stopped already.
-                let _ = peer.noticed.send(ConnectorEvent::Abandoned);
-            }
         }
     }
 
@@ -191,10 +182,10 @@ impl Links {
     /// How to reach a peer. Only core 0 knows that for peers added after startup.
     pub fn route(&self, member: u64) -> Route {
         let mut peers = self.setup.iter().flat_map(|setup| &setup.peers);
-        let Some(Peer { addresses, .. }) = peers.find(|peer| peer.id == member) else {
-            return Route { member, urls: Vec::new(), fallback: Arc::default() };
-        };
-        Route { member, urls: addresses.urls(), fallback: Arc::clone(&addresses.fallback) }
+        match peers.find(|peer| peer.id == member && !peer.addresses.is_removed()) {
+            Some(peer) => Route { member, addresses: Arc::clone(&peer.addresses) },
+            None => Route::to(&pb::Member { id: member, ..pb::Member::default() }),
+        }
     }
 
     /// Reports that the membership with this version survives a power loss. Only then does the
@@ -233,6 +224,12 @@ impl Links {
     }
 
     /// Applies a new membership. Called on core 0, which notifies the other cores.
+    ///
+    /// A peer that it omits is a stranger from now on, on all cores (R14). Its handshakes are rejected,
+    /// its messages are ignored, and the connections that no core owns are closed. Those of the cores
+    /// close after `Timeouts::removal_ms`. Until then they carry only the notice of the removal, and the
+    /// responses to earlier requests, one of which may have been this removal. A member that misses the
+    /// notice gets it in its next handshake.
     pub fn configure(&mut self, configuration: &Configuration) {
         let Some(LinksSetup { own, tls, events, list, peers, listening, .. }) = &mut self.setup
         else {
@@ -276,7 +273,7 @@ impl Links {
         }
     }
 
-    /// Queues newly issued auth tokens for all peers. They are sent with this turn's messages.
+    /// Queues newly issued auth tokens for all other members. They are sent with this turn's messages.
     pub fn send_tokens(&mut self, tokens: &[IssuedToken]) {
         for credentials in tokens {
             for to in &mut self.to {
@@ -316,7 +313,9 @@ impl Links {
         self.from.retain_mut(|from| {
             let member = from.member;
             let mut link = to.iter_mut().find(|to| to.member == member);
+            let is_member = link.as_ref().is_some_and(|to| !to.addresses.is_removed());
             let taken = from.take(&setup.own, |message| match message {
+                _ if !is_member => {}
                 PeerMessage::Ping(number) => link.iter_mut().for_each(|to| to.on_ping(number)),
                 PeerMessage::Pong(number) => link.iter_mut().for_each(|to| to.on_pong(number)),
                 message => visit(Input::Peer(member, message)),

@@ -54,13 +54,13 @@ const UNKNOWN: u64 = 0;
 const LAST_ERRORS_MAX: usize = 1000;
 
 /// Upper bound on the file descriptors used by connections not yet handed to a core. A connection
-/// with a thread needs two, plus one for an open checkpoint file.
+/// with a thread needs two. A transfer is also registered, and has an open checkpoint file.
 pub(super) fn files_max(listeners: &[Listener]) -> usize {
     if listeners.is_empty() {
         return 0;
     }
     let secure = listeners.iter().filter(|listener| listener.tls.is_some()).count();
-    secure * HANDSHAKES_MAX + 2 * GREETING_MAX + 3 * COPIES_MAX
+    secure * HANDSHAKES_MAX + 2 * GREETING_MAX + 4 * COPIES_MAX
 }
 
 /// A socket that accepts peer connections.
@@ -241,16 +241,18 @@ impl Acceptor {
         let exchanged = self.list.follow_up(&mut connection, &greeting, events);
         greeting.checked.inspect_err(|rejection| self.list.note_rejection(*rejection))?;
         exchanged?;
+        // It may have been removed since the verdict.
+        let Some(peer) = self.list.peer(theirs.from) else { return Ok(()) };
         if theirs.kind == handshake::Kind::Checkpoint {
+            peer.register(&mut connection)?;
             let _place = self.copies.add(theirs.from, &connection.tcp)?;
             drop(place);
             let release = Release::from_number(theirs.latest);
             return Ok(checkpoints(connection.for_copy()?, release)?);
         }
-        // It may have been removed since the verdict.
-        let Some(peer) = self.list.peer(theirs.from) else { return Ok(()) };
         if theirs.kind == handshake::Kind::Fallback {
             drop(place);
+            peer.register(&mut connection)?;
             peer.fallback.keep(connection);
             return Ok(());
         }

@@ -19,7 +19,7 @@ use super::socket::Connection;
 #[derive(Debug)]
 pub(super) struct MemberList {
     greeter: Mutex<Greeter>,
-    /// The other members, and removed ones until they are unreachable.
+    /// The other members, and removed ones until their connections are closed.
     peers: Mutex<BTreeMap<u64, Arc<Addresses>>>,
     foreign_handshakes: AtomicU64,
     pub(super) timeouts: Timeouts,

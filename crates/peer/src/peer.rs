@@ -4,13 +4,14 @@ use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 
 use super::error::Error;
 use super::fallback::Fallback;
+use super::socket::Connection;
 
 const RESOLVED_MAX: usize = 16;
 
@@ -31,37 +32,12 @@ pub(super) enum ConnectorEvent {
     Reachable,
     /// The dial for this value of `Hello::core` is over.
     Dialed(u16, Result<(), Error>),
-    /// Our fallback connection is open, and a thread waits on this socket.
-    FallbackOpened(WaitingFallback),
     /// The peer has taken our fallback connection.
     FallbackTaken,
     /// Our fallback connection has closed, or could not be opened.
     FallbackLost,
-    /// The peer was removed, and has not been heard for a while.
-    Abandoned,
-}
-
-/// A second handle of a fallback connection's socket. Dropping it ends the wait on that socket.
-#[derive(Debug)]
-pub(super) struct WaitingFallback(Option<TcpStream>);
-
-impl WaitingFallback {
-    pub(super) fn of(socket: &TcpStream) -> io::Result<WaitingFallback> {
-        Ok(WaitingFallback(Some(socket.try_clone()?)))
-    }
-
-    pub(super) fn leave_open(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for WaitingFallback {
-    fn drop(&mut self) {
-        if let Some(socket) = &self.0 {
-            // This fails only if it is closed already.
-            let _ = socket.shutdown(Shutdown::Both);
-        }
-    }
+    /// The peer is no longer a member.
+    Removed,
 }
 
 /// A peer's name and the ways to reach it, shared with its connector thread and the acceptor.
@@ -72,10 +48,11 @@ pub(super) struct Addresses {
     resolved: Mutex<Vec<IpAddr>>,
     /// The session ID from its latest hello. A change means that it has restarted.
     session: Mutex<Option<u64>>,
-    pub(super) fallback: Arc<Fallback>,
-    /// The peer was removed from the cluster. Existing connections stay open until it exits or
-    /// falls silent, and the thread then stops.
+    pub(super) fallback: Fallback,
+    /// Set once the peer is no longer a member, or this member stops. It is never cleared.
     is_removed: AtomicBool,
+    /// The connections with the peer that no core owns; see [`Addresses::register`].
+    registered: Mutex<Vec<Weak<TcpStream>>>,
     /// Why the latest dial has failed, unless it has succeeded.
     failure: Mutex<Option<DialFailure>>,
     /// Likewise for the fallback, which is dialed only while the cores have their connections.
@@ -94,7 +71,11 @@ impl Peer {
     pub(super) fn update(&self, member: Option<&pb::Member>) {
         match member {
             Some(member) => *self.addresses.member() = member.clone(),
-            None => self.addresses.is_removed.store(true, SeqCst),
+            None => {
+                self.addresses.remove();
+                // Its thread has stopped if this is not the first call.
+                let _ = self.noticed.send(ConnectorEvent::Removed);
+            }
         }
     }
 }
@@ -105,8 +86,9 @@ impl Addresses {
             member: Mutex::new(member.clone()),
             resolved: Mutex::default(),
             session: Mutex::default(),
-            fallback: Arc::default(),
+            fallback: Fallback::default(),
             is_removed: AtomicBool::new(false),
+            registered: Mutex::default(),
             failure: Mutex::new(None),
             fallback_failure: Mutex::new(None),
         }
@@ -114,6 +96,28 @@ impl Addresses {
 
     pub(super) fn is_removed(&self) -> bool {
         self.is_removed.load(SeqCst)
+    }
+
+    /// Marks the peer as removed, and shuts down its registered connections.
+    pub(super) fn remove(&self) {
+        let mut registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
+        self.is_removed.store(true, SeqCst);
+        for socket in registered.drain(..).filter_map(|socket| socket.upgrade()) {
+            // This fails only if it is closed already.
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+
+    /// Has the peer's removal shut `connection` down. Every connection that outlasts its handshake must
+    /// be either registered or handed to a core. Fails if the peer is already removed.
+    pub(super) fn register(&self, connection: &mut Connection) -> io::Result<()> {
+        let mut registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.is_removed() {
+            return Err(io::Error::other("the member was removed"));
+        }
+        registered.retain(|socket| socket.strong_count() > 0);
+        registered.push(connection.shutdown_handle()?);
+        Ok(())
     }
 
     fn member(&self) -> MutexGuard<'_, pb::Member> {

@@ -3,6 +3,7 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
@@ -26,6 +27,8 @@ pub struct Connection {
     /// Deadline for all reads and writes. If `None`, only the socket's timeouts apply.
     deadline: Option<Instant>,
     timeouts: Timeouts,
+    /// A second descriptor of `tcp`; see [`Connection::shutdown_handle`].
+    duplicate: Option<Arc<TcpStream>>,
 }
 
 impl Connection {
@@ -42,7 +45,18 @@ impl Connection {
         )?;
         // With a user timeout, the kernel ignores the keepalive probe count, so that is not set.
         socket.set_tcp_user_timeout(Some(Duration::from_millis(timeouts.unacknowledged_ms)))?;
-        Ok(Connection { tcp, session, deadline: after(timeouts.hello_ms), timeouts })
+        Ok(Connection {
+            tcp,
+            session,
+            deadline: after(timeouts.hello_ms),
+            timeouts,
+            duplicate: None,
+        })
+    }
+
+    /// A handle with which another thread can shut the socket down, for as long as `self` exists.
+    pub(super) fn shutdown_handle(&mut self) -> io::Result<Weak<TcpStream>> {
+        Ok(Arc::downgrade(self.duplicate.insert(Arc::new(self.tcp.try_clone()?))))
     }
 
     /// Performs the client side of the TLS handshake with `host`. The files of `tls` are reloaded

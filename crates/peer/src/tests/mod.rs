@@ -2,6 +2,7 @@
 
 mod backlog;
 mod one_way;
+mod removal;
 mod tls;
 
 use std::future::poll_fn;
@@ -340,8 +341,6 @@ fn an_added_member_is_accepted_and_a_removed_one_leaves_nothing() {
         all.members.truncate(1);
         one.links[0].configure(&all);
         assert!(one.links.iter().all(|links| links.counts().is_empty()));
-        one.send(1, 2, [fetch_entries(1)]);
-        until([&mut one, &mut two], |[_, two]| !two.messages(0).is_empty()).await;
         drop(two);
         until([&mut one], |[one]| one.links.iter().all(|links| links.to.is_empty())).await;
         assert!(one.has_lost(2));
