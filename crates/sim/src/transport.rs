@@ -33,6 +33,10 @@ pub(super) struct Link {
     /// The time of the next attempt.
     pub(super) retry_at_ms: u64,
     backoff_ms: u64,
+    /// Whether the peer is no longer a member. It is then not dialed, and its messages are ignored.
+    pub(super) is_removed: bool,
+    /// When the connections with a removed peer close, until they have.
+    pub(super) close_at_ms: Option<u64>,
 }
 
 impl Transport {
@@ -52,6 +56,21 @@ impl Transport {
         }
     }
 
+    /// Marks the peers that the membership omits.
+    pub(super) fn remove_former_members(&mut self, close_at_ms: u64) {
+        for (peer, link) in &mut self.links {
+            let is_member = self.greeter.list().members.iter().any(|member| member.id == *peer);
+            if !is_member && !link.is_removed {
+                link.is_removed = true;
+                link.close_at_ms = Some(close_at_ms);
+            }
+        }
+    }
+
+    pub(super) fn has_removed(&self, peer: u64) -> bool {
+        self.links.get(&peer).is_some_and(|link| link.is_removed)
+    }
+
     /// Notes that the connection to `peer` has closed. The first attempt to reconnect is immediate.
     pub(super) fn disconnect(&mut self, peer: u64) {
         if let Some(link) = self.links.get_mut(&peer).filter(|link| link.is_connected) {
@@ -64,7 +83,7 @@ impl Transport {
 
 impl Link {
     pub(super) fn is_due(&self, now_ms: u64) -> bool {
-        !self.is_connected && self.retry_at_ms <= now_ms
+        !self.is_connected && !self.is_removed && self.retry_at_ms <= now_ms
     }
 
     pub(super) fn back_off(&mut self, now_ms: u64) {

@@ -30,6 +30,7 @@ impl World {
         if self.members[member].is_joining() || self.is_down(member) {
             return;
         }
+        self.close_removed_links(member);
         let links = self.members[member].transport.links.iter();
         let due: Vec<u64> =
             links.filter(|(_, link)| link.is_due(self.now_ms)).map(|(id, _)| *id).collect();
@@ -38,6 +39,21 @@ impl World {
             && let Some((from, list)) = self.members[member].transport.greeter.offer_received()
         {
             self.input((member, 0), Input::Peer(from, PeerMessage::Members(list)));
+        }
+    }
+
+    /// A removed member that has missed its notice then redials, and gets it in the handshake.
+    fn close_removed_links(&mut self, member: usize) {
+        let mut due = Vec::new();
+        for (peer, link) in &mut self.members[member].transport.links {
+            if link.close_at_ms.take_if(|at_ms| *at_ms <= self.now_ms).is_some() {
+                due.push(*peer as usize - 1);
+            }
+        }
+        for peer in due {
+            if peer < self.members.len() {
+                self.reset_connections(member, peer);
+            }
         }
     }
 
@@ -65,16 +81,8 @@ impl World {
         let requests: Vec<_>;
         (requests, link.waiting) = waiting.into_iter().partition(is_request);
         link.waiting.retain(|(_, message)| matches!(message, PeerMessage::Reply { .. }));
-        if transport.greeter.list().members.iter().all(|member| member.id != peer) {
-            link.retry_at_ms = u64::MAX;
-        }
-        let is_removed = link.retry_at_ms == u64::MAX;
         self.triggers.observe(self.statistics.count(Category::Dial, &error));
         transport.is_rejected |= matches!(error, DialError::Rejected(Rejection::Replaced));
-        if is_removed && to < self.members.len() {
-            // As in the server, a removed peer's own connections are closed, so that it redials.
-            self.report_closed(from, to, Input::Disconnected);
-        }
         self.log(Actor::Network, format_args!("cannot connect {} → {peer}: {error:?}", from + 1));
         for (core, request) in requests {
             let PeerMessage::Forward { requester, .. } = request else { unreachable!() };

@@ -3,7 +3,7 @@
 
 use std::error::Error;
 
-use cored_engine::{Input, PeerMessage, codec};
+use cored_engine::{Input, PeerMessage, codec, request};
 
 use super::{CoreIndex, World};
 use crate::malformed::corrupt_message;
@@ -16,6 +16,17 @@ impl World {
     pub(super) fn send(&mut self, (from, core): CoreIndex, peer: u64, mut message: PeerMessage) {
         let is_joining = self.members[from].is_joining();
         let Some(link) = self.members[from].transport.links.get_mut(&peer) else { return };
+        if link.is_removed {
+            match message {
+                PeerMessage::Members(_) | PeerMessage::Reply { .. } => {}
+                PeerMessage::Forward { requester, .. } => {
+                    let reply = Err(request::Error::NoLeader);
+                    let reply = PeerMessage::Reply { requester, reply, others: 0 };
+                    return self.input((from, core), Input::Peer(peer, reply));
+                }
+                _ => return,
+            }
+        }
         if !link.is_connected {
             let is_due = link.is_due(self.now_ms) && !is_joining;
             if is_due || matches!(message, PeerMessage::Forward { .. } | PeerMessage::Reply { .. })
@@ -63,6 +74,9 @@ impl World {
     pub(super) fn arrive(&mut self, Packet { from, to, message, .. }: Packet) {
         let trace = self.trace();
         let from = self.members[from].id;
+        if self.members[to].transport.has_removed(from) {
+            return;
+        }
         let core = self.random.index(self.members[to].cores.len());
         let core = &mut self.members[to].cores[core];
         trace.line(core.who, format_args!("gets from member {from}: {}", Brief(&message)));

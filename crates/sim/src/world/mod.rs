@@ -453,6 +453,8 @@ impl World {
             trace.line(who, format_args!("learns that the members are {ids:?}"));
             let member = &mut self.members[place.0];
             member.transport.configure(member.id, &configuration);
+            let removal_ms = member.cores[0].engine.timeouts().removal_ms;
+            member.transport.remove_former_members(self.now_ms + removal_ms);
             self.record_committed_membership(configuration.version);
             self.configured(&configuration);
         }

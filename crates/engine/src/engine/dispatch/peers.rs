@@ -45,12 +45,6 @@ impl Engine {
         if to != core.id {
             return core.post(to, Message::Peer { from, message: Box::new(message) }, fx);
         }
-        self.log.notify_if_removed(core, from, fx);
-        self.handle_peer_message(from, message, fx);
-    }
-
-    fn handle_peer_message(&mut self, from: u64, message: PeerMessage, fx: &mut Effects) {
-        let core = &mut self.core;
         match message {
             PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
             PeerMessage::Members(theirs) => members::receive_members(core, &theirs, fx),

@@ -574,8 +574,7 @@ pub fn send_configuration(core: &mut Core, configuration: Configuration, fx: &mu
 
 /// Once per election timeout, sends this member's configuration to silent peers. A member without a
 /// leader sends it to all peers, and a leader to each follower that has not responded. A peer may
-/// need the configuration to reach this member at a new address, or may reply that this member was
-/// removed.
+/// need the configuration to reach this member at a new address.
 pub fn share_with_silent_peers(core: &Core, fx: &mut Effects) {
     if core.is_coordinator() {
         let group = &core.lanes[0].group;
