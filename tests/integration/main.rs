@@ -20,7 +20,6 @@ mod dump;
 mod errors;
 mod every_caller;
 mod every_method;
-mod exact_mirror;
 mod exit_codes;
 mod expensive_inputs;
 mod failing_disks;

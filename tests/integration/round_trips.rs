@@ -1,5 +1,5 @@
-//! A random history travels between etcd and cored, through random chains of backups, conversions,
-//! standbys and mirrors. After each step, it must behave like an etcd that never left: the same further
+//! A random history travels between etcd and cored, through random chains of backups, conversions and
+//! live migrations. After each step, it must behave like an etcd that never left: the same further
 //! operations get the same responses. `CORED_ROUND_TRIPS` sets the number of chains.
 
 use std::process::Command;
@@ -10,8 +10,7 @@ use serde_json::{Value, json};
 use crate::common::ctl::without_timeouts as coredctl;
 use crate::common::http::{b64, number};
 use crate::common::wait::wait_until;
-use crate::common::{self, Process, Server, ServerSetup};
-use crate::exact_mirror::{flags, run};
+use crate::common::{self, Server, ServerSetup};
 use crate::follow::etcd;
 use crate::standby_faults::{standby, take_over};
 
@@ -26,6 +25,10 @@ struct Trip {
     /// After a revision bump, etcd hashes a placeholder that cored does not have.
     was_bumped: bool,
     limits: Vec<String>,
+}
+
+fn run(command: &mut Command) -> String {
+    common::ctl::output(command).unwrap_or_else(|text| panic!("{command:?}: {text}"))
 }
 
 fn is_etcd(server: &Server) -> bool {
@@ -56,7 +59,11 @@ fn restore(
     } else {
         coredctl()
     };
-    flags(&mut tool, &backup, &place);
+    let peer = format!("http://127.0.0.1:{}", place.peer);
+    tool.args(["snapshot", "restore"]).arg(backup).arg("--name=under-test");
+    tool.arg(format!("--initial-advertise-peer-urls={peer}"));
+    tool.arg(format!("--initial-cluster=under-test={peer}"));
+    tool.arg("--data-dir").arg(place.data());
     run(tool.args(more));
     place
 }
@@ -157,29 +164,12 @@ impl Trip {
     fn travel(&mut self) -> &'static str {
         let (from, to_etcd) = (&self.traveler, self.random.one_in(2));
         let (next, how) = match self.random.below(5) {
-            0 => {
+            0 | 1 => {
                 let next = standby(&[from.port()], &[]);
                 wait_until("it takes over", || {
                     take_over(&next, &[]).inspect_err(|it| println!("{it}")).is_ok()
                 });
                 (next, "standby")
-            }
-            1 => {
-                let place = restore(from, to_etcd, to_etcd, false, &[]);
-                let to = format!("127.0.0.1:{}", place.client);
-                for id in [1, 2] {
-                    self.call("lease/revoke", json!({ "ID": id }));
-                    self.call(
-                        "lease/grant",
-                        json!({ "ID": id, "TTL": 30_000 + self.limits.len() }),
-                    );
-                }
-                self.call("kv/put", json!({ "key": b64("after the backup"), "lease": 1 }));
-                let mirror = ["make-mirror", "--exact", "--take-over", &endpoint(from), &to];
-                let (mut mirror, next) = (Process::spawn(coredctl().args(mirror)), start(place));
-                let (status, log) = mirror.end();
-                assert!(status.success(), "{log}");
-                (next, "mirror")
             }
             2 if is_etcd(from) => {
                 self.traveler.stop();

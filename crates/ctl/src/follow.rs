@@ -196,7 +196,7 @@ async fn reach_first(client: &Client, members: &[Member]) -> Result<Client, Fail
 /// Clears the alarm of a failed takeover, which the standby could not clear itself.
 async fn lift_fence(context: &Context, report: &StandbyReport, fence: u64) -> Outcome {
     let source = Client::new(Settings { endpoints: report.source.clone(), ..context.settings()? });
-    match fence::lift(&Remote::Once(&source), fence).await {
+    match fence::lift(&Remote(&source), fence).await {
         Ok(_) => eprintln!("Lifted the fence from this machine. The source accepts writes again."),
         Err(error) => eprintln!("This machine cannot lift the fence either: {error}"),
     }

@@ -1,4 +1,4 @@
-//! Connects [`cored_follow`] to a cluster, for an exact mirror and an archiver.
+//! Connects [`cored_follow`] to a cluster, for an archiver.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -8,43 +8,24 @@ use cored_client::ClusterIdentity;
 use cored_client::revisions::{self, Changes, Revisions};
 use cored_client::snapshot::Format;
 use cored_follow::feed::{self, Download, Snapshot};
-use cored_follow::{Clock, Error as FollowError, Remote as _, Sleep};
+use cored_follow::{Clock, Error as FollowError, Sleep};
 use cored_proto::etcdserverpb::{HashKvRequest, HashKvResponse};
 use cored_store::types::Revision;
 use futures_lite::future::or;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Call, Client};
 use crate::failure::Failure;
 use crate::file::BackupFile;
 use crate::save;
 
-pub const RETRY_DELAY: Duration = Duration::from_millis(200);
-
-/// Calls to a cluster, with or without retries.
-pub enum Remote<'a> {
-    Once(&'a Client),
-    /// Retries a call until it succeeds or is rejected, so only for idempotent ones.
-    Retrying(&'a Client),
-}
+/// Calls to a cluster.
+pub struct Remote<'a>(pub &'a Client);
 
 impl cored_follow::Remote for Remote<'_> {
     async fn call<C: Call>(&self, request: &C) -> Result<C::Response, FollowError> {
-        let (Remote::Once(client) | Remote::Retrying(client)) = self;
-        loop {
-            match client.call(request).await {
-                Err(error) if matches!(self, Remote::Retrying(_)) && !error.is_rejection() => {
-                    sleep(RETRY_DELAY).await
-                }
-                response => return Ok(response?),
-            }
-        }
+        Ok(self.0.call(request).await?)
     }
-}
-
-/// Retries an idempotent request until it succeeds or is rejected.
-pub async fn retry<C: Call>(client: &Client, request: &C) -> Result<C::Response, Failure> {
-    Ok(Remote::Retrying(client).call(request).await?)
 }
 
 /// Whether a new feed may succeed after this error.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! monitor      every member probes each endpoint of the source with linearizable reads
-//! feed         the source's revisions, leases, users and compactions; also for mirrors and archives
+//! feed         the source's revisions, leases, users and compactions; also for archives
 //! verify       before a feed begins, the source must have the copy's history
 //! replicator   the leader runs a feed, and records the standby's state
 //! import       it imports each revision under the same number

@@ -203,12 +203,12 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "migration",
-        about: "etcd as the source of a standby or an archive, and as the destination of a mirror",
+        about: "etcd as the source of a live migration or an archive, and as the destination of a backup",
         mode: Mode::Foreground,
         needs: &[DEBUG, ETCD],
         steps: &[
             "tests --test integration follow:: -- --ignored --nocapture --test-threads 1",
-            "tests --test integration -- --ignored archive:: exact_mirror:: round_trips:: standby_history::",
+            "tests --test integration -- --ignored archive:: round_trips:: standby_history::",
         ],
     },
     Suite {

@@ -73,7 +73,7 @@ impl Users {
 
     /// Whether the source is known to have others now.
     pub async fn are_outdated(&self, source: &Client) -> bool {
-        let compared = has_users(&Remote::Once(source), self.auth()).await;
+        let compared = has_users(&Remote(source), self.auth()).await;
         if matches!(compared, Ok(Some(false)) | Err(cored_follow::Error::Diverged(_))) {
             return true;
         }

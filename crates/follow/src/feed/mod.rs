@@ -1,5 +1,5 @@
 //! The *feed*: everything that happens in a source, for whatever keeps a copy of it. Its *sinks* are a
-//! standby, an exact mirror and an archive.
+//! standby and an archive.
 //!
 //! ```text
 //! open    watch from the sink's revision ─▶ the sink verifies that the source has its history

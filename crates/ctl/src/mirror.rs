@@ -1,8 +1,4 @@
-//! `make-mirror`: copies keys and all later changes to another cluster. `--exact` also preserves
-//! revisions.
-
-mod exact;
-mod leases;
+//! `make-mirror`: copies keys and all later changes to another cluster.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -11,8 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{ArgAction, Args};
-use cored_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, WatchCreateRequest};
-use cored_proto::mvccpb::{Event, KeyValue};
+use cored_proto::etcdserverpb::request_op::Request;
+use cored_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
+use cored_proto::mvccpb::Event;
+use cored_proto::mvccpb::event::EventType;
 
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
@@ -21,12 +21,8 @@ use crate::paging::Pages;
 use crate::print::Outcome;
 use crate::watch::Feed;
 use crate::{go, kv};
-use exact::ExactMirror;
 
 /// Copies keys and all later changes to another cluster.
-///
-/// With --exact, the destination must start as a copy of this cluster and have no other writers. It
-/// then keeps the same revisions, leases and compactions, and can take over.
 #[derive(Args, Debug)]
 pub struct MakeMirror {
     /// A member of the destination cluster.
@@ -47,12 +43,6 @@ pub struct MakeMirror {
     /// Strip --prefix from the keys.
     #[arg(long)]
     no_dest_prefix: bool,
-    /// Keep the same revisions, leases and compactions.
-    #[arg(long, conflicts_with_all = ["prefix", "rev", "dest_prefix", "no_dest_prefix"])]
-    exact: bool,
-    /// Once the destination has caught up, block writes to this cluster, compare both, and exit.
-    #[arg(long, requires = "exact")]
-    take_over: bool,
     /// CA bundle for verifying the destination.
     #[arg(long, value_name = "FILE")]
     dest_cacert: Option<PathBuf>,
@@ -105,16 +95,6 @@ impl MakeMirror {
             send_bytes_max: cored_proto::sizes::MESSAGE_BYTES_MAX,
             ..source.settings().clone()
         });
-        if self.exact {
-            let mirror = ExactMirror {
-                source,
-                copy: Rc::new(destination),
-                max_txn_ops: self.max_txn_ops,
-                takes_over: self.take_over,
-                out: context.out,
-            };
-            return mirror.run().await;
-        }
         if self.dest_prefix.is_empty() && !self.no_dest_prefix {
             self.dest_prefix.clone_from(&self.prefix);
         }
@@ -170,8 +150,13 @@ impl MakeMirror {
     /// The operation that replays a change under the destination key, without a lease.
     fn change(&self, event: &Event) -> RequestOp {
         let pair = event.kv.clone().unwrap_or_default();
-        let kv = Some(KeyValue { key: self.key(&pair.key), lease: 0, ..pair });
-        exact::operation(&Event { kv, ..event.clone() })
+        let key = self.key(&pair.key);
+        let request = if event.r#type() == EventType::Delete {
+            Request::RequestDeleteRange(DeleteRangeRequest { key, ..<_>::default() })
+        } else {
+            Request::RequestPut(PutRequest { key, value: pair.value, ..<_>::default() })
+        };
+        RequestOp { request: Some(request) }
     }
 
     /// Maps a source key to its destination key.
