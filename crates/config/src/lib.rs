@@ -195,6 +195,8 @@ pub struct JwtOptions {
     /// `priv-key`.
     pub private_key: Option<PathBuf>,
     pub ttl: Duration,
+    /// `external-issuer`: whether another system signs tokens with the key.
+    pub has_external_issuer: bool,
 }
 
 /// A configuration error. Where etcd has the same check, the text matches etcd's.

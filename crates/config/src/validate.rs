@@ -279,6 +279,10 @@ fn auth_token(text: &str) -> Result<AuthToken, Error> {
                 Some(ttl) => go::parse_duration(ttl).map_err(|_| Error::AuthToken)?,
                 None => AUTH_TOKEN_TTL,
             },
+            has_external_issuer: match option("external-issuer") {
+                Some(text) => go::parse_bool(text).map_err(|_| Error::AuthToken)?,
+                None => false,
+            },
         })),
         _ => Err(Error::AuthToken),
     }

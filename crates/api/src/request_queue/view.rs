@@ -56,13 +56,6 @@ impl EngineView {
         self.has_peers && !(self.has_outlived_quorum && has_no_users)
     }
 
-    /// Whether a token that was issued in the history `incarnation` can be valid here. A standby
-    /// continues the history of its source, also after the takeover. A restored cluster continues none.
-    pub(crate) fn continues(&self, incarnation: u64) -> bool {
-        let source = self.source_record.identity(self.origin);
-        incarnation == self.incarnation || incarnation != 0 && incarnation == source.incarnation
-    }
-
     /// Updates the fields that come from the engine itself.
     pub fn copy_from(&mut self, engine: &Engine) {
         match (&mut self.auth, engine.auth()) {

@@ -2,7 +2,8 @@
 //! expiry. Verification needs only the public key, so other systems can issue tokens too.
 //!
 //! A key does not identify a cluster: a member that has lost its data still has it. Each token that
-//! cored signs therefore has a further claim, its [`Binding`].
+//! cored signs therefore has a further claim, its [`Binding`]. A token without it is valid only if the
+//! operator has declared an external issuer, because any etcd that has the key signs such tokens too.
 //!
 //! This file implements the format. The cryptography comes from a library.
 
@@ -34,6 +35,7 @@ pub struct Jwt {
     signer: Option<Signer>,
     verifier: Verifier,
     ttl: Duration,
+    has_external_issuer: bool,
 }
 
 /// The name of the claim with the [`Binding`].
@@ -67,7 +69,7 @@ impl Binding {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
     pub principal: Principal,
-    /// `None` if another system has issued it.
+    /// `None` if the external issuer has signed it.
     pub binding: Option<Binding>,
     /// Its remaining lifetime.
     pub left: Duration,
@@ -139,7 +141,7 @@ impl Jwt {
     pub fn open(options: &JwtOptions) -> Result<Jwt, Error> {
         let (family, verification) = algorithms(&options.method).ok_or(Error::Method)?;
         let method = options.method.clone();
-        let ttl = options.ttl;
+        let JwtOptions { ttl, has_external_issuer, .. } = *options;
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|source| Error::File { path: path.clone(), source })
         };
@@ -154,6 +156,7 @@ impl Jwt {
                 signer: Some(Signer::Hmac(key.clone())),
                 verifier: Verifier::Hmac(key),
                 ttl,
+                has_external_issuer,
             });
         }
         let no_key = |path: &PathBuf, source| Error::Pem { path: path.clone(), source };
@@ -186,7 +189,7 @@ impl Jwt {
                 .map_err(|_| Error::Mismatch)?;
         }
         let key = given.or(derived).ok_or(Error::NoKey)?;
-        Ok(Jwt { method, signer, verifier: Verifier::Key(key), ttl })
+        Ok(Jwt { method, signer, verifier: Verifier::Key(key), ttl, has_external_issuer })
     }
 
     /// Whether signatures need a key pair. An HMAC costs about as much as reading the token.
@@ -227,6 +230,11 @@ impl Jwt {
         let user = claims.get("username")?.as_str()?;
         // Other issuers may write integers with a decimal point.
         let revision = claims.get("revision")?.as_f64()? as u64;
+        let binding = match claims.get(BINDING_CLAIM) {
+            Some(claim) => Some(Binding::parse(claim)?),
+            None if self.has_external_issuer => None,
+            None => return None,
+        };
         let now = unix_time();
         let has_started = |name| match claims.get(name) {
             Some(at) => at.as_f64().is_some_and(|at| at <= now.as_secs_f64()),
@@ -247,10 +255,6 @@ impl Jwt {
         if !genuine {
             return None;
         }
-        let binding = match claims.get(BINDING_CLAIM) {
-            Some(claim) => Some(Binding::parse(claim)?),
-            None => None,
-        };
         Some(Claims { principal: Principal { user: user.into(), revision }, binding, left })
     }
 }

@@ -52,6 +52,7 @@ fn write_keys(directory: &Path, name: &str) -> (PathBuf, Option<PathBuf>) {
 
 fn options(method: &str, private: Option<&Path>, public: Option<&Path>) -> JwtOptions {
     JwtOptions {
+        has_external_issuer: true,
         method: method.to_owned(),
         private_key: private.map(Path::to_owned),
         public_key: public.map(Path::to_owned),
@@ -139,6 +140,21 @@ fn a_public_key_may_be_in_a_certificate() {
     let pem = format!("-----BEGIN RSA PUBLIC KEY-----\n{text}\n-----END RSA PUBLIC KEY-----\n");
     fs::write(&public, pem).expect("written");
     Jwt::open(&options("RS256", Some(&private), Some(&public))).expect("PKCS #1");
+}
+
+#[test]
+fn a_token_without_a_binding_needs_a_declared_external_issuer() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (private, _) = write_keys(directory.path(), "HS256");
+    for has_external_issuer in [false, true] {
+        let options = JwtOptions { has_external_issuer, ..options("HS256", Some(&private), None) };
+        let jwt = Jwt::open(&options).expect("a key");
+        let parts = [r#"{"alg":"HS256"}"#, r#"{"username":"root","revision":1}"#];
+        let message = parts.map(|part| BASE64.encode(part)).join(".");
+        let signature = jwt.signer.as_ref().expect("a secret").sign(message.as_bytes());
+        let token = format!("{message}.{}", BASE64.encode(signature));
+        assert_eq!(jwt.verify(&token).is_some(), has_external_issuer);
+    }
 }
 
 /// Covers known attacks: etcd once panicked on a token without a user name, and a token's `alg`

@@ -109,7 +109,7 @@ impl SignedToken {
         }
         if let Some(Binding { incarnation, credential }) = self.binding {
             let password_hash = &auth.user(user)?.record().password;
-            if !view.continues(incarnation) || credential != Binding::digest(password_hash) {
+            if incarnation != view.incarnation || credential != Binding::digest(password_hash) {
                 return None;
             }
         }

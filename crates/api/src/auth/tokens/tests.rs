@@ -3,12 +3,10 @@ use std::time::Duration;
 
 use cored_config::JwtOptions;
 use cored_proto::authpb::User;
-use cored_proto::call::ClusterIdentity;
 use cored_proto::etcdserverpb::WatchResponse;
 use cored_proto::shape::{self, Kind, Shape};
 use cored_proto::{Kind as Calls, Method};
 use cored_store::redo::Auth;
-use cored_store::standby::SourceRecord;
 use prost::encoding::encode_varint;
 
 use super::*;
@@ -40,7 +38,9 @@ fn jwt_issuer() -> Arc<Issuer> {
     let secret = directory.path().join("secret");
     fs::write(&secret, "many letters").expect("written");
     let (method, ttl) = ("HS256".to_owned(), Duration::from_secs(60));
-    let options = JwtOptions { method, public_key: None, private_key: Some(secret), ttl };
+    let private_key = Some(secret);
+    let options =
+        JwtOptions { method, public_key: None, private_key, ttl, has_external_issuer: false };
     let jwt = Jwt::open(&options).expect("a key");
     Arc::new(Issuer::Jwt(jwt.into(), Sessions::new(ttl, 1)))
 }
@@ -57,15 +57,10 @@ fn a_signed_token_is_valid_only_for_its_history_and_its_password() {
         let (token, _) = issuer.issue("root", 4, binding, 1, 0).expect("signed");
         issuer.verify(&token, 0).expect("genuine").principal(&auth, view).is_some()
     };
-    let origin = ClusterIdentity { cluster_id: 1, incarnation: 8 };
-    let restored = EngineView { incarnation: 7, origin, ..EngineView::default() };
+    let restored = EngineView { incarnation: 7, ..EngineView::default() };
     assert!(is_valid(&restored, 7, "hash"));
     assert!(!is_valid(&restored, 7, "a stranger's"));
     assert!(!is_valid(&restored, 8, "hash") && !is_valid(&restored, 0, "hash"));
-
-    let source_record = SourceRecord { cluster_id: 1, ..SourceRecord::default() }.into();
-    let standby = EngineView { source_record, ..restored };
-    assert!(is_valid(&standby, 8, "hash") && !is_valid(&standby, 9, "hash"));
 }
 
 #[test]
