@@ -305,7 +305,6 @@ fn settings(shared: &Shared) -> Settings {
         signatures: Arc::clone(&shared.signatures),
         audit: shared.audit.clone(),
         source: shared.source.clone().map(|source| source as _),
-        follow_reads_locally: config.follow_reads_locally,
         cores: Arc::clone(&shared.metrics),
         conditions: Arc::clone(cored_conditions::of_member()),
         slow_request: config.slow_request,

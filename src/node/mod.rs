@@ -177,8 +177,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let governor = Governor::new(&checkpoints.settings().cache, &config);
     let background = start_background(checkpoints, &reserve, peers, &events, waker())?;
     let identity = data_dir.identity();
-    let (source, requests) =
-        standby::startup::start(&config, identity, &peer_tls, &plan, reseeder(&events))?;
+    let (source, requests) = standby::startup::start(&config, &plan)?;
     let limits = front_limits(&config, &plan, &machine, &peer_listeners, &members);
     let shared = Arc::new(Shared {
         has_initial_corrupt_check: has_initial_corrupt_check(&config, &members),
@@ -278,12 +277,6 @@ fn system(what: &str) -> impl FnOnce(io::Error) -> Failure {
 
 fn open_reserve(config: &Config, data_dir: &DataDirectory) -> (DiskReserve, ReserveThread) {
     DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, config.checkpoint_wal_bytes)
-}
-
-fn reseeder(events: &Sender<Event>) -> impl Fn() + Send + Sync + 'static {
-    let events = events.clone();
-    // The receiver is only dropped when the process exits.
-    move || _ = events.send(Event::Reseeding)
 }
 
 fn has_initial_corrupt_check(config: &Config, members: &Members) -> bool {
@@ -511,15 +504,15 @@ fn supervise(
                     announce_readiness(&shared.config, shared.io);
                 }
             }
-            Ok(
-                event @ (Event::Signal(_) | Event::Removed | Event::Replaced | Event::Reseeding),
-            ) if !shared.shutdown.is_requested() => {
-                restarts = matches!(event, Event::Replaced | Event::Reseeding);
+            Ok(event @ (Event::Signal(_) | Event::Removed | Event::Replaced))
+                if !shared.shutdown.is_requested() =>
+            {
+                restarts = matches!(event, Event::Replaced);
                 deadline = StopDeadline::Until(Instant::now() + GRACE + DRAIN_TIMEOUT);
                 clients.stop();
                 begin_shutdown(shared, &event);
             }
-            Ok(Event::Removed | Event::Replaced | Event::Reseeding) => {}
+            Ok(Event::Removed | Event::Replaced) => {}
             Ok(Event::Signal(signal)) => {
                 restarts = false;
                 tracing::warn!(signal, "received another signal; stopping immediately");
@@ -555,13 +548,12 @@ fn begin_shutdown(shared: &Shared, event: &Event) {
     match event {
         Event::Signal(signal) => tracing::info!(signal, "received signal; shutting down"),
         Event::Replaced => tracing::info!("the checkpoint was replaced; restarting"),
-        Event::Reseeding => tracing::warn!("restarting to seed this standby again"),
         // etcd's message, for which Bitnami's start script waits.
         _ => tracing::warn!(
             "the member has been permanently removed from the cluster; shutting down"
         ),
     }
-    if !matches!(event, Event::Replaced | Event::Reseeding) {
+    if !matches!(event, Event::Replaced) {
         systemd::notify("STOPPING=1");
     }
     // Transfer leadership before stopping.

@@ -67,8 +67,6 @@ pub(super) enum Event {
     Compared(Result<(), Failure>),
     /// The checkpoint was replaced with a peer's, so this member must restart.
     Replaced,
-    /// An operator has asked to seed this standby again, so this member must restart.
-    Reseeding,
     Signal(&'static str),
     /// A core has exited.
     Ended(CoreId, Result<(), Failure>),

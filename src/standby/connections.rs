@@ -14,6 +14,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Beyond this many clients, later ones share connections, if possible with their own address.
 const CLIENTS_MAX: usize = 128;
 
+/// One client's large responses may take this fraction (1/n) of the budget for responses.
+const SHARE_DIVISOR: usize = 8;
+
 /// The file descriptors of the proxy, with some for the replicator and its probes.
 pub const FILES_MAX: usize = 2 * CLIENTS_MAX + 32;
 
@@ -57,7 +60,8 @@ pub(super) struct Connections {
     share_bytes: usize,
     /// By the client's address, which is `None` for Unix sockets and for this member's own calls.
     sessions: RefCell<HashMap<Option<SocketAddr>, Weak<Session>>>,
-    idle: RefCell<Vec<Pair>>,
+    /// `None` after the takeover.
+    idle: RefCell<Option<Vec<Pair>>>,
 }
 
 /// The use of a pair by one client's calls.
@@ -75,16 +79,26 @@ impl Connections {
         settings: Settings,
         pin: ClusterPin,
         avoided: Avoided,
-        share_bytes: usize,
+        responses_bytes: usize,
     ) -> Rc<Connections> {
         Rc::new(Connections {
-            settings,
+            // Each call has the token of its own client.
+            settings: Settings { credentials: None, ..settings },
             pin,
             avoided,
-            share_bytes,
+            share_bytes: responses_bytes / SHARE_DIVISOR,
             sessions: RefCell::default(),
-            idle: RefCell::default(),
+            idle: RefCell::new(Some(Vec::new())),
         })
+    }
+
+    pub(super) fn has_certificate(&self) -> bool {
+        self.settings.tls.as_ref().is_some_and(|tls| tls.pair.is_some())
+    }
+
+    /// Closes the idle connections, and the others as soon as their calls have finished.
+    pub(super) fn stop_reusing(&self) {
+        self.idle.take();
     }
 
     pub(super) fn session(self: &Rc<Self>, client: Option<SocketAddr>) -> Rc<Session> {
@@ -103,7 +117,7 @@ impl Connections {
         let new =
             || Client::new(self.settings.clone()).pinned(&self.pin).avoiding(self.avoided.clone());
         let new = || Pair { unary: new(), streams: new().with_window(STREAM_WINDOW_BYTES) };
-        let pair = Some(self.idle.borrow_mut().pop().unwrap_or_else(new));
+        let pair = Some(self.idle.borrow_mut().as_mut().and_then(Vec::pop).unwrap_or_else(new));
         let session = Rc::new(Session {
             connections: Rc::clone(self),
             client,
@@ -137,8 +151,9 @@ impl Drop for Session {
         self.connections.sessions.borrow_mut().remove(&self.client);
         if let Some(pair) = self.pair.take()
             && !self.has_canceled.get()
+            && let Some(idle) = &mut *self.connections.idle.borrow_mut()
         {
-            self.connections.idle.borrow_mut().push(pair);
+            idle.push(pair);
         }
     }
 }

@@ -8,11 +8,9 @@ use std::thread;
 use std::time::Duration;
 
 use cored_client::revisions::{self, Changes, Revisions};
-use cored_client::{Call, Client, ClusterIdentity, Down, Error, probe_peer};
-use cored_conditions::{Finding, Kind, of_member};
+use cored_client::{Call, Client, ClusterIdentity, Down};
 use cored_engine::request::Request;
 use cored_follow::feed::{self, Download};
-use cored_follow::survey::Prober;
 use cored_follow::{Clock, EngineReply, Environment, Remote, Sleep, SourceState};
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::Revision;
@@ -45,16 +43,6 @@ impl Remote for Network {
     }
 }
 
-impl Prober for Network {
-    async fn probe(&self, url: &str) -> Result<pb::ResponseHeader, Down> {
-        self.identify(url).await.1
-    }
-
-    async fn probe_peer(&self, url: &str, greeting: &[u8]) -> bool {
-        probe_peer(url, greeting, self.source.client.settings().dial_timeout).await
-    }
-}
-
 impl Clock for Network {
     fn now(&self) -> Duration {
         self.source.began.elapsed()
@@ -72,18 +60,14 @@ impl Clock for Network {
 impl Environment for Network {
     type Session = Session;
 
-    fn random(&self) -> u32 {
-        getrandom::u32().expect("the operating system has random numbers")
+    fn random(&self) -> u64 {
+        getrandom::u64().expect("the operating system has random numbers")
     }
 
     async fn request(&self, request: Request) -> Option<EngineReply> {
         let (reply, replied) = oneshot::channel();
         self.engine.send((request, reply)).await.ok()?;
         replied.await.ok()
-    }
-
-    async fn members_at(&self, endpoint: &str) -> Result<Vec<pb::Member>, Error> {
-        Ok(self.source.client.only(endpoint).call(&pb::MemberListRequest::default()).await?.members)
     }
 
     async fn identify(&self, url: &str) -> (ClusterIdentity, Result<pb::ResponseHeader, Down>) {
@@ -99,10 +83,6 @@ impl Environment for Network {
         self.source.client.pin().get()
     }
 
-    fn pin(&self, source: ClusterIdentity) {
-        self.source.client.pin().set(source);
-    }
-
     async fn connect(&self) -> Result<Session, cored_follow::Error> {
         let client = Rc::new(self.source.client.session().await?);
         let directory = self.source.directory.clone();
@@ -116,10 +96,6 @@ impl Environment for Network {
         }
         self.term.send_if_modified(|term| std::mem::replace(term, state.term) != state.term);
         self.state.send_replace(state.clone());
-    }
-
-    fn report_return(&self, cause: String) {
-        of_member().note(Finding::new(Kind::SourceIsBack, cause));
     }
 }
 

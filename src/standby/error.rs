@@ -23,4 +23,8 @@ pub enum Error {
     Compacted,
     #[error("the source's snapshot has an invalid checksum")]
     Checksum,
+    #[error(
+        "the source does not state its identity. A cored needs the cluster version 0.6 for that"
+    )]
+    Unidentified,
 }

@@ -3,7 +3,6 @@
 //!
 //! ```text
 //! startup       the steps of a member's startup that only a standby has
-//! reseed        replaces the data by a new copy, on a thread of its own
 //! seed          on first startup, seed the data directory from a snapshot of the source
 //! environment   runs `cored_follow`, which replicates and takes over
 //! proxy         every member proxies client calls to the source
@@ -20,7 +19,6 @@ mod connections;
 mod environment;
 mod error;
 mod proxy;
-mod reseed;
 mod seed;
 pub(crate) mod startup;
 
@@ -47,10 +45,11 @@ use cored_api::Caller;
 use cored_api::request_queue::RequestQueue;
 use cored_api::status::Status;
 use cored_client::{Client, ClusterIdentity, ClusterPin, Settings};
-use cored_engine::request::{self, Request};
+use cored_engine::request::Request;
 use cored_net::runtime as executor;
 use cored_store::auth::Permit;
 
+use connections::Connections;
 use environment::{Network, SourceClient};
 use proxy::{Body, ProxiedCall};
 
@@ -64,7 +63,6 @@ pub struct Source {
     /// Its times count from `began`.
     state: watch::Receiver<SourceState>,
     began: Instant,
-    reseed: reseed::Handle,
 }
 
 impl Source {
@@ -123,10 +121,6 @@ impl Upstream for Source {
         self.contact_is_lost()
     }
 
-    fn reseed(&self) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(self.reseed.request())
-    }
-
     fn command(&self, command: Command) -> BoxFuture<'_, Option<StandbyReport>> {
         Box::pin(async move {
             let (sender, response) = futures_channel::oneshot::channel();
@@ -143,11 +137,10 @@ impl Upstream for Source {
 /// A request from the standby thread to the engine.
 type EngineRequest = (Request, oneshot::Sender<EngineReply>);
 
-/// Core 0's end of the channels from the standby's threads.
+/// Core 0's end of the channels from the standby's thread.
 #[derive(Debug)]
 pub struct EngineRequests {
     requests: mpsc::Receiver<EngineRequest>,
-    inquiries: mpsc::Receiver<reseed::Inquiry>,
     /// Takes the source that the replicated state names.
     recorded: oneshot::Sender<ClusterIdentity>,
 }
@@ -157,7 +150,6 @@ fn start(
     settings: Settings,
     options: Options,
     directory: PathBuf,
-    reseed: reseed::Reseeder,
     responses_bytes: usize,
 ) -> io::Result<(Arc<Source>, EngineRequests)> {
     let (calls, passed) = mpsc::unbounded_channel();
@@ -186,28 +178,33 @@ fn start(
                 term: elected,
                 state: published,
             };
-            tokio::task::spawn_local(cored_follow::run(network, options, command_receiver));
-            proxy::run(settings, pin, avoided, term, passed, responses_bytes).await;
+            let connections = Connections::new(settings, pin, avoided, responses_bytes);
+            // It outlives the replicator, because the calls in progress must still get their responses.
+            let proxy = proxy::run(Rc::clone(&connections), term, passed, responses_bytes);
+            let proxy = tokio::task::spawn_local(proxy);
+            cored_follow::run(network, options, command_receiver).await;
+            connections.stop_reusing();
+            let _ = proxy.await;
         });
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;
-    let (inquire, inquiries) = mpsc::channel(1);
-    let reseed = reseed.start(reseed::Core { inquiries: inquire })?;
     Ok((
-        Arc::new(Source { calls, commands: commands.into(), state, began, reseed }),
-        EngineRequests { requests: receiver, inquiries, recorded },
+        Arc::new(Source { calls, commands: commands.into(), state, began }),
+        EngineRequests { requests: receiver, recorded },
     ))
 }
 
-/// Serves the standby's threads. Runs on core 0.
+/// Serves the standby's thread. Runs on core 0.
 pub async fn serve(
     queue: Rc<RequestQueue>,
-    EngineRequests { mut requests, inquiries, recorded }: EngineRequests,
+    EngineRequests { mut requests, recorded }: EngineRequests,
 ) {
-    // A member whose cluster was reseeded meanwhile finds no leader, and may never know its users.
-    executor::spawn(describe(Rc::clone(&queue), inquiries));
     queue.auth_known().await;
-    let source = queue.view().source_record.identity(queue.view().origin);
+    let source = queue.view().source_record.identity;
+    // The cluster has taken over, and the thread exits without having contacted anything.
+    if source == ClusterIdentity::default() {
+        return;
+    }
     // The thread may have failed to start.
     let _ = recorded.send(source);
     while let Some((request, reply)) = requests.recv().await {
@@ -222,24 +219,7 @@ pub async fn serve(
                 epoch: view.term,
                 users: view.auth.clone(),
                 source: view.source_record.clone(),
-                origin: view.origin,
             });
-        });
-    }
-}
-
-async fn describe(queue: Rc<RequestQueue>, mut inquiries: mpsc::Receiver<reseed::Inquiry>) {
-    while let Some(inquiry) = inquiries.recv().await {
-        // Without a response, the thread asks again later.
-        let Ok(status) = queue.call(Permit::MEMBER, request::Status).await else { continue };
-        let view = queue.view();
-        let _ = inquiry.send(reseed::Situation {
-            follows: view.follows,
-            record: Arc::clone(&view.source_record),
-            source: view.source_record.identity(view.origin),
-            release: view.version.release,
-            revision: status.revision,
-            members: status.body.members,
         });
     }
 }

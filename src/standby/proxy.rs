@@ -17,7 +17,7 @@ use bytes::Bytes;
 use cored_api::Caller;
 use cored_api::status::{Code, Status};
 use cored_api::upstream::{STREAM_MESSAGE_BYTES, StreamEvent};
-use cored_client::{Avoided, Call as _, Client, ClusterPin, Error, Settings, Stream};
+use cored_client::{Call as _, Client, Error, Stream};
 use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_proto::{Method, etcdserverpb as pb};
 use futures_lite::future::or;
@@ -32,9 +32,6 @@ const WRITE_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Responses up to this size are covered by the caller's own memory reservation.
 const SMALL_RESPONSE_BYTES: usize = 1 << 20;
-
-/// One client's larger responses may take this fraction (1/n) of the budget for responses.
-const SHARE_DIVISOR: usize = 8;
 
 /// After an election at the source, a call that was waiting for its leader gets this much more time.
 /// etcd's followers would wait 7 s for the old leader.
@@ -379,17 +376,14 @@ fn status(error: Error) -> Status {
 
 /// Proxies calls until the member exits. `responses_bytes` is the member's budget for responses.
 pub(super) async fn run(
-    settings: Settings,
-    pin: ClusterPin,
-    avoided: Avoided,
+    connections: Rc<Connections>,
     term: watch::Receiver<u64>,
     mut calls: mpsc::UnboundedReceiver<ProxiedCall>,
     responses_bytes: usize,
 ) {
-    let has_certificate = settings.tls.as_ref().is_some_and(|tls| tls.pair.is_some());
-    let settings = Settings { credentials: None, ..settings };
+    let has_certificate = connections.has_certificate();
     let proxy = Rc::new(Proxy {
-        connections: Connections::new(settings, pin, avoided, responses_bytes / SHARE_DIVISOR),
+        connections,
         large: ResponseBudget::new(responses_bytes),
         term,
         anonymous: Cell::new((!has_certificate).then_some(Anonymization::NotNeeded)),

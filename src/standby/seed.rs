@@ -1,5 +1,5 @@
-//! Seeds a standby member's data directory from a snapshot of the source on first startup,
-//! or when it is reseeded. Otherwise only users and roles are copied again, when they change.
+//! Seeds a standby member's data directory from a snapshot of the source on first startup.
+//! Afterwards, only users and roles are copied again, when they change.
 //!
 //! The snapshot is downloaded to an unnamed file in the data directory, so a crash leaves nothing
 //! behind. If the source compacts past the snapshot's revision in the meantime, replication could
@@ -15,44 +15,38 @@ use cored_disk::files;
 use cored_disk::restore::{Blocks, InitialState, restore};
 use cored_engine::checkpoint_format;
 use cored_follow::feed::Snapshot;
-use cored_proto::etcdserverpb::MemberListRequest;
 use cored_store::lease::LoggedLease;
 use cored_store::mvcc::checkpoint::Contents;
-use cored_store::standby::{SourceRecord, StandbyChange};
+use cored_store::standby::{SourceRecord, Standby};
 use cored_store::types::Revision;
 use memmap2::Mmap;
 use tokio::runtime::LocalRuntime;
 
 use super::Error;
 
-/// What a copy knows about its source from its first moment, so that it follows no other cluster, and
-/// can take over before it has reached the source again.
-struct CopiedSource {
-    identity: ClusterIdentity,
-    record: SourceRecord,
-}
-
-/// Seeds `config.data_dir`, which must not contain member data, from the cluster of `client`. Returns
-/// the revision of the copy. Blocks the thread.
-///
-/// `caught_up_ms` is 0 for a new standby, which is seeding until it has caught up.
-pub(super) fn copy(config: &Config, client: &Client, caught_up_ms: u64) -> Result<Revision, Error> {
+/// Seeds `config.data_dir`, which must not contain member data, from the cluster of `client`. Blocks the
+/// thread.
+pub(super) fn copy(config: &Config, client: &Client) -> Result<(), Error> {
     let runtime = &runtime()?;
-    let members = runtime.block_on(client.call(&MemberListRequest { linearizable: true }))?.members;
-    let identity = client.pin().get();
-    let cluster_id = identity.cluster_id;
-    let record = SourceRecord { cluster_id, caught_up_ms, members, ..SourceRecord::default() };
-    let source = &CopiedSource { identity, record };
     loop {
         tracing::info!("copying the source");
         let file = snapshot(runtime, client, &config.data_dir)?;
+        let is_native = checkpoint_format::Snapshot::has_magic(&file);
+        let mut source = client.pin().get();
+        if !is_native && source.incarnation == 0 {
+            source.incarnation = ClusterIdentity::ETCD;
+            client.pin().set(source);
+        }
+        if source.cluster_id == 0 || source.incarnation == 0 {
+            return Err(Error::Unidentified);
+        }
         let is_readable = |Revision(revision)| match runtime
             .block_on(client.call(&revisions::read_at(revision)))
         {
             Err(error) if error.is_compacted() => Ok(false),
             response => Ok(response.map(|_| true)?),
         };
-        let result = if checkpoint_format::Snapshot::has_magic(&file) {
+        let result = if is_native {
             let snapshot = native::Snapshot::open(file.clone())?;
             let fill = |blocks: &mut Blocks| Ok(snapshot.copy_to(blocks)?);
             create_data_dir(config, snapshot.backup.clone(), source, is_readable, fill)
@@ -105,10 +99,10 @@ fn snapshot(runtime: &LocalRuntime, client: &Client, directory: &Path) -> Result
 fn create_data_dir(
     config: &Config,
     mut backup: Backup,
-    source: &CopiedSource,
+    source: ClusterIdentity,
     is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, Error>,
-) -> Result<Revision, Error> {
+) -> Result<(), Error> {
     let at = backup.revision;
     let control = &mut backup.control;
     // The source has renewed the leases since the snapshot. They get their full TTL at takeover.
@@ -118,12 +112,11 @@ fn create_data_dir(
     }
     // The source's alarms refer to its own members.
     control.alarms = Default::default();
-    control.standby.apply(&StandbyChange::Start);
-    control.standby.apply(&StandbyChange::Source(source.record.clone().into()));
-    control.origin = source.identity;
+    let source = SourceRecord { identity: source, ..SourceRecord::default() };
+    control.standby = Standby { is_active: true, source: source.into() };
     restore(config, InitialState::of(&backup, None), |blocks| {
         let contents = fill(blocks)?;
         if is_readable(at)? { Ok(contents) } else { Err(Error::Compacted) }
     })?;
-    Ok(at)
+    Ok(())
 }

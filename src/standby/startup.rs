@@ -7,15 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use cored_client::Client;
 use cored_config::Config;
-use cored_config::tls::Tls;
-use cored_disk::data_dir::{Identity, read_identity};
+use cored_disk::data_dir::read_identity;
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::staging::{DataFiles, Stage};
 use cored_engine::memory::MemoryPlan;
 use cored_follow::Options;
 use cored_store::limits::Limits;
 
-use super::{EngineRequests, Source, reseed, seed};
+use super::{EngineRequests, Source, seed};
 use crate::node::{Failure, bootstrap, conditions, discovery};
 
 static IS_SEEDING: AtomicBool = AtomicBool::new(false);
@@ -56,7 +55,7 @@ pub(crate) fn copy(config: &Config) -> Result<(), Failure> {
     let settings = discovery::settings(service)?;
     begin_seeding("seeding from the source");
     let stage = Stage::begin(config)?;
-    seed::copy(stage.config(), &Client::new(settings), 0)
+    seed::copy(stage.config(), &Client::new(settings))
         .map_err(|error| Failure::Follow(Box::new(error)))?;
     stage.commit()?;
     Ok(())
@@ -67,13 +66,10 @@ pub(crate) fn needs_checkpoint(config: &Config, has_data: bool) -> bool {
     config.follow.is_some() && !config.joins && !has_data && config.initial_cluster.len() > 1
 }
 
-/// Starts the standby thread if `--follow` is set. `restart` must stop this member and start it again.
+/// Starts the standby thread if `--follow` is set.
 pub(crate) fn start(
     config: &Config,
-    &Identity { cluster, directory_id, .. }: &Identity,
-    peer_tls: &Arc<Tls>,
     plan: &MemoryPlan,
-    restart: impl Fn() + Send + Sync + 'static,
 ) -> Result<(Option<Arc<Source>>, Option<EngineRequests>), Failure> {
     let Some(service) = &config.follow else { return Ok((None, None)) };
     let mut urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
@@ -87,23 +83,12 @@ pub(crate) fn start(
     }
     let options = Options {
         endpoints: service.endpoints.clone(),
-        cluster_id: cluster,
         quota_bytes: config.quota_bytes,
         limits: Limits::SERVER,
     };
     let source = discovery::settings(service)?;
-    let reseed = reseed::Reseeder {
-        config: config.clone(),
-        source: source.clone(),
-        cluster,
-        directory_id,
-        peer_tls: Arc::clone(peer_tls),
-        restart: Box::new(restart),
-    };
     let responses_bytes = plan.responses as usize;
-    let started =
-        super::start(source, options, config.data_dir.clone(), reseed, responses_bytes).map_err(
-            |source| Failure::System { what: "start the standby thread".into(), source },
-        )?;
+    let started = super::start(source, options, config.data_dir.clone(), responses_bytes)
+        .map_err(|source| Failure::System { what: "start the standby thread".into(), source })?;
     Ok((Some(started.0), Some(started.1)))
 }

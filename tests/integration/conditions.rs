@@ -118,7 +118,7 @@ fn a_member_responds_to_probes_while_it_compares_its_data() {
 #[test]
 fn a_fence_is_a_condition_of_its_own() {
     let server = Server::start();
-    let member = cored_store::standby::fence_id(7 << 32, 0).to_string();
+    let member = cored_store::standby::fence_id(7).to_string();
     let change = |action| {
         let alarm = json!({ "action": action, "memberID": member, "alarm": "CORRUPT" });
         assert_eq!(server.call("/v3/maintenance/alarm", &alarm).0, 200);

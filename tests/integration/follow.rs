@@ -29,9 +29,8 @@ use crate::common::wait::{Stopwatch, hold_fault, pace, wait_until};
 use crate::common::writers::Writers;
 use crate::common::{Http, Server, ServerSetup};
 
-const WITH_SOURCE: TakeOverRequest = TakeOverRequest { dry_run: false, without_source: false };
-const WITHOUT_SOURCE: TakeOverRequest = TakeOverRequest { dry_run: false, without_source: true };
-const DRY_RUN: TakeOverRequest = TakeOverRequest { dry_run: true, without_source: false };
+const TAKE_OVER: TakeOverRequest = TakeOverRequest { dry_run: false };
+const DRY_RUN: TakeOverRequest = TakeOverRequest { dry_run: true };
 
 pub fn etcd() -> Server {
     Server::start_in(ServerSetup { binary: common::etcd(), ..ServerSetup::new() }, |_| ())
@@ -122,8 +121,13 @@ fn keep_alive(port: u16, id: i64, stops: &Arc<AtomicBool>) -> JoinHandle<()> {
     let stops = Arc::clone(stops);
     thread::spawn(move || {
         while !stops.load(SeqCst) {
-            // The stream may close during the takeover, in which case this retries.
-            let (_, response) = call("/v3/lease/keepalive", json!({ "ID": id.to_string() }));
+            // The takeover may close the stream with an error, before or after the response.
+            let renewal = json!({ "ID": id.to_string() }).to_string();
+            let page =
+                Http::connect(port).request("POST", "/v3/lease/keepalive", renewal.as_bytes());
+            let text = page.expect("a response").text();
+            let response: Value =
+                serde_json::from_str(text.lines().next().expect("a message")).expect("JSON");
             if response["error"].is_null() {
                 assert_eq!(response["result"]["TTL"], "600", "{response}");
                 pace(Duration::from_millis(100));
@@ -160,7 +164,7 @@ fn takes_over(source: &Server, count: usize) {
     wait_until_ready_to_take_over(&cluster);
     writers.measure();
     let began = Stopwatch::start();
-    let report = take_over(&cluster, WITH_SOURCE);
+    let report = take_over(&cluster, TAKE_OVER);
     println!("{count} members took over in {:?}: {report:?}", began.read());
     assert!(report.rejections.is_empty() && !report.follows, "{report:?}");
     let last = report.revision;
@@ -408,59 +412,18 @@ fn a_call_proxied_to_an_etcd_does_not_run_as_the_user_of_the_follow_certificate(
 }
 
 #[test]
-fn a_standby_serves_reads_and_takes_over_when_the_source_is_lost() {
-    let mut source = Server::start();
-    source.put("w/a", "1");
-    let mut standby = start_standby(&source, 3, &["--follow-reads=local"]);
-    standby.members[0].process.kill();
-    let second = source.put("w/a", "2");
-    standby.restart(0);
-    standby.wait_ready(0);
-    // A response large enough to need its own memory reservation.
+fn a_large_response_is_proxied() {
+    let source = Server::start();
+    let standby = start_standby(&source, 1, &[]);
+    // Large enough to need its own memory reservation.
     let large = "x".repeat(1 << 20);
     for n in 0..3 {
         source.put(&format!("long/{n}"), &large);
     }
     let range = json!({ "key": b64("long/"), "range_end": b64("long0") });
-    let (_, response) = standby.call(1, "/v3/kv/range", &range);
+    let (_, response) = standby.call(0, "/v3/kv/range", &range);
     let values = response["kvs"].as_array().expect("keys").iter().map(|kv| text(&kv["value"]));
     assert!(values.eq(vec![large; 3]));
-    let stops = Arc::new(AtomicBool::new(false));
-    let watched = watch(standby.ports()[0], second, &stops);
-    let latest = source.put("w/a", "3");
-    let state = || status(&standby);
-    wait_until("the standby has all revisions", || state().revision == latest);
-    let rejected = take_over(&standby, WITHOUT_SOURCE);
-    assert_eq!(rejected.rejections.len(), 1, "{rejected:?}");
-    source.process.kill();
-    let read = |at: usize, serializable: bool| {
-        let (status, response) = standby.call(
-            at,
-            "/v3/kv/range",
-            &json!({ "key": b64("w/a"), "serializable": serializable }),
-        );
-        (status == 200).then(|| text(&response["kvs"][0]["value"]))
-    };
-    for at in 0..3 {
-        wait_until("the member has the last value", || read(at, true).as_deref() == Some("3"));
-    }
-    assert_eq!(read(0, false), None, "only the source knows whether it is the latest value");
-    let txn = |revision: i64| {
-        let read = json!({ "key": b64("w/a"), "serializable": true, "revision": revision });
-        standby.call(0, "/v3/kv/txn", &json!({ "failure": [{ "request_range": read }] })).0
-    };
-    assert_eq!(txn(0), 200);
-    assert_ne!(txn(-1), 200, "it is not read at one revision, so it could see half of an import");
-    wait_until("the leader notices it", || !state().rejections.is_empty());
-    let report = take_over(&standby, WITHOUT_SOURCE);
-    assert_eq!((report.revision, report.follows), (latest, false));
-    for at in 0..3 {
-        wait_until("the member serves", || read(at, false).as_deref() == Some("3"));
-    }
-    stops.store(true, SeqCst);
-    let end = Http::connect(standby.ports()[1]).put("w/end", "x").expect("a response");
-    assert_eq!(end, Ok(latest + 1));
-    assert_eq!(watched.join().expect("the watcher panicked"), [second, latest, latest + 1]);
 }
 
 /// The values exceed the WAL segment size, a core's response memory, and the standby's own request
@@ -486,7 +449,7 @@ fn values_above_the_default_limit_are_replicated_and_survive_a_restart() {
     let last = put(source.place.client, b'b');
     wait_until("it has caught up", || status(&cluster).revision == last);
     assert_has(cluster.ports()[0], b'b');
-    wait_until("it takes over", || !take_over(&cluster, WITH_SOURCE).follows);
+    wait_until("it takes over", || !take_over(&cluster, TAKE_OVER).follows);
     cluster.members[0].process.kill();
     cluster.restart(0);
     cluster.wait_ready(0);

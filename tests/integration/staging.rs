@@ -1,14 +1,13 @@
-//! A data directory whose filling is interrupted, and the data that a reseed keeps.
+//! A data directory whose filling is interrupted.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use crate::common::wait::wait_until;
-use crate::common::{self, Process, READY, Server, ServerSetup, ctl};
-use crate::follow::{start_standby, status_at};
+use crate::common::{Process, Server, ServerSetup, ctl};
+use crate::follow::status_at;
 
-fn restore(backup: &Path, place: &ServerSetup) -> Command {
+pub fn restore(backup: &Path, place: &ServerSetup) -> Command {
     let peer = format!("http://127.0.0.1:{}", place.peer);
     let mut command = ctl::without_timeouts();
     command.args(["snapshot", "restore", "--name=under-test"]).arg(backup);
@@ -18,7 +17,7 @@ fn restore(backup: &Path, place: &ServerSetup) -> Command {
     command
 }
 
-fn save(port: u16, backup: &Path) -> Result<String, String> {
+pub fn save(port: u16, backup: &Path) -> Result<String, String> {
     ctl::output(ctl::command(&[port], &["snapshot", "save"]).arg(backup))
 }
 
@@ -64,45 +63,6 @@ fn a_standby_that_is_killed_during_its_first_copy_starts_again() {
     }
     let standby = Server::start_in(place, |command| _ = command.arg(&follow));
     wait_for_revision(standby.port(), last.expect("it has keys"));
-}
-
-/// Follows "Getting the old data back" in `docs/standby.md`.
-#[test]
-fn every_reseed_keeps_the_old_data_and_it_can_be_restored() {
-    let mut source = Server::start();
-    let standby = start_standby(&source, 2, &[]);
-    let ports = standby.ports();
-    let histories = ["first", "second"];
-    for history in histories {
-        let revision = source.put("key", history);
-        ports.iter().for_each(|port| wait_for_revision(*port, revision));
-        source.process.kill();
-        fs::remove_dir_all(source.place.data()).expect("removed");
-        source.restart();
-        let logs: Vec<_> =
-            standby.members.iter().map(|it| it.process.output.text().len()).collect();
-        wait_until("it is accepted", || ctl::run(&ports, &["follow", "reseed", "--yes"]).is_ok());
-        for (member, from) in standby.members.iter().zip(logs) {
-            assert!(member.process.output.wait_for(READY, from));
-        }
-    }
-
-    for (at, history) in histories.into_iter().enumerate() {
-        let copy = ServerSetup::new();
-        let kept = standby.members[at].place.member().join(format!("old.{}", at + 1));
-        let copied = Command::new("cp").arg("-a").args([kept, copy.data()]).status();
-        assert!(copied.expect("it runs").success());
-        let alone = Server::start_in(copy, |command| _ = command.arg("--force-new-cluster"));
-        let directory = common::directory();
-        let backup = directory.path().join("backup");
-        save(alone.port(), &backup).expect("saved");
-
-        let place = ServerSetup::new();
-        ctl::output(&mut restore(&backup, &place)).expect("restored");
-        let mut restored = Server::start_in(place, |_| ());
-        assert_eq!(restored.get("key").as_deref(), Some(history));
-        restored.assert_serves();
-    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::common::attack::{Attack, MIB, UnreadWatches, unread_ranges};
 use crate::common::cluster::Cluster;
 use crate::common::network::LinkState;
+use crate::common::relay::Relay;
 use crate::common::wait::wait_until;
 use crate::common::workload::{RANGE, get};
 use crate::common::{Http, Server, ctl, grpc};
@@ -61,8 +62,6 @@ fn a_standby_leaves_an_endpoint_that_is_cut_off_or_silent() {
     let revision = write(source.ports()[2]);
     wait_until("it follows the majority", || imported_revision(&standby) >= Some(revision));
     write(standby.port());
-    let text = take_over(&standby, &["--without-source"]).expect_err("the source can write");
-    assert!(text.contains("the source may still accept writes"), "{text}");
 
     network.heal();
     source.wait_equal();
@@ -73,8 +72,8 @@ fn a_standby_leaves_an_endpoint_that_is_cut_off_or_silent() {
 }
 
 #[test]
-fn a_takeover_without_the_source_asks_every_member_and_works_without_a_majority() {
-    let (mut source, network) = Cluster::start_through_proxies(3);
+fn a_standby_whose_only_endpoint_is_cut_off_is_stalled() {
+    let (source, network) = Cluster::start_through_proxies(3);
     let standby = standby(&source.ports()[..1], &[]);
     let revision = write(standby.port());
     wait_until("it has the revision", || imported_revision(&standby) == Some(revision));
@@ -88,15 +87,7 @@ fn a_takeover_without_the_source_asks_every_member_and_works_without_a_majority(
         let status = ctl::run(&[standby.port()], &["follow", "status"]);
         status.is_err_and(|it| it.contains("state     stalled") && it.contains("lag unknown"))
     });
-    let text = take_over(&standby, &["--without-source"]).expect_err("two members can write");
-    assert!(text.contains("the source may still accept writes"), "{text}");
-
-    (1..3).for_each(|at| source.members[at].process.kill());
-    let text = take_over(&standby, &["--without-source"]).expect_err("one member still runs");
-    assert!(text.contains("has no quorum") && text.contains("nothing was changed"), "{text}");
-    let text = take_over(&standby, &["--without-source", "--yes"]).expect("the majority is lost");
-    assert!(text.starts_with(&format!("Serving since revision {revision}")), "{text}");
-    assert_eq!(standby.put("key", "y"), revision + 1);
+    take_over(&standby, &[]).expect_err("the source cannot be fenced");
 }
 
 #[test]
@@ -118,50 +109,135 @@ fn a_rehearsal_lists_everything_that_would_go_wrong() {
     });
 }
 
-/// Forwards connections to `port`. The first request that raises `CORRUPT` still arrives, but sets
-/// the returned flag, and while that is set, all bytes are dropped.
-fn relay_that_fails_after_the_fence(port: u16) -> (u16, Arc<AtomicBool>) {
+/// Where a [`tap`] stops a connection.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Stop {
+    /// The request is held back until the flag is cleared.
+    Before,
+    /// The request still arrives, and all later bytes are dropped until the flag is cleared.
+    After,
+}
+
+/// Forwards connections to `port`, until a client first sends bytes that match. That sets the flag.
+pub fn tap(port: u16, stop: Stop, matches: fn(&[u8]) -> bool) -> (u16, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let (own, is_down) =
-        (listener.local_addr().expect("bound").port(), Arc::<AtomicBool>::default());
-    let (flag, has_failed) = (Arc::clone(&is_down), Arc::<AtomicBool>::default());
+    let own = listener.local_addr().expect("bound").port();
+    let flag = Arc::<AtomicBool>::default();
+    let is_down = Arc::clone(&flag);
+    let has_matched = AtomicBool::new(false);
+    let forward = move |mut from: &TcpStream, mut to: &TcpStream, is_request: bool| {
+        let mut buffer = vec![0; 64 << 10];
+        while let Ok(count @ 1..) = from.read(&mut buffer)
+            && !(stop == Stop::After && is_down.load(SeqCst))
+        {
+            let bytes = &buffer[..count];
+            if is_request && matches(bytes) && !has_matched.swap(true, SeqCst) {
+                is_down.store(true, SeqCst);
+                if stop == Stop::Before {
+                    wait_until("the request may pass", || !is_down.load(SeqCst));
+                }
+            }
+            let _ = to.write_all(bytes);
+        }
+        let _ = from.shutdown(std::net::Shutdown::Both);
+    };
+    let forward = Arc::new(forward);
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            let (client, server) = (
-                Arc::new(client),
-                Arc::new(TcpStream::connect(("127.0.0.1", port)).expect("it runs")),
-            );
-            for (from, to) in [(Arc::clone(&client), Arc::clone(&server)), (server, client)] {
-                let (is_down, has_failed) = (Arc::clone(&is_down), Arc::clone(&has_failed));
-                thread::spawn(move || {
-                    let mut buffer = vec![0; 64 << 10];
-                    while let Ok(count @ 1..) = (&*from).read(&mut buffer)
-                        && !is_down.load(SeqCst)
-                    {
-                        // `action: ACTIVATE` and the tag of the member ID, then `alarm: CORRUPT`.
-                        let bytes = &buffer[..count];
-                        let is_fence = bytes.windows(3).any(|it| it == [8, 1, 16])
-                            && bytes.windows(2).any(|it| it == [24, 2]);
-                        let is_request = from.local_addr().is_ok_and(|it| it.port() == own);
-                        is_down.fetch_or(
-                            is_request && is_fence && !has_failed.swap(true, SeqCst),
-                            SeqCst,
-                        );
-                        let _ = (&*to).write_all(bytes);
-                    }
-                    let _ = from.shutdown(std::net::Shutdown::Both);
-                });
+            let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+            let sockets = Arc::new([client, server]);
+            for from in 0..2 {
+                let sockets = Arc::clone(&sockets);
+                let forward = Arc::clone(&forward);
+                thread::spawn(move || forward(&sockets[from], &sockets[1 - from], from == 0));
             }
         }
     });
     (own, flag)
 }
 
+/// Looks for `action: ACTIVATE` and the tag of the member ID, and for `alarm: CORRUPT`.
+fn raises_fence(bytes: &[u8]) -> bool {
+    bytes.windows(3).any(|it| it == [8, 1, 16]) && bytes.windows(2).any(|it| it == [24, 2])
+}
+
+/// The flags of both standbys yield the same cluster ID. The fence of one is held back, after all its
+/// checks have passed, until the other has taken over.
+fn only_one_of_two_standbys_takes_over(source: &Server) {
+    let flags = [
+        "--initial-advertise-peer-urls=http://127.0.0.1:1",
+        "--initial-cluster=under-test=http://127.0.0.1:1",
+    ];
+    let (slow_link, is_held) = tap(source.port(), Stop::Before, raises_fence);
+    let loser = standby(&[slow_link], &flags);
+    let winner = standby(&[source.port()], &flags);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut has_raced = false;
+            wait_until("a takeover reaches the fence", || {
+                let text = take_over(&loser, &[]).expect_err("the other one wins");
+                has_raced |= text.contains("fence");
+                has_raced
+            });
+        });
+        wait_until("its fence is on the way", || is_held.load(SeqCst));
+        wait_until("the other one takes over", || take_over(&winner, &[]).is_ok());
+        is_held.store(false, SeqCst);
+    });
+    winner.put("key", "new");
+    // Each poll of the loser lifts the fences that it takes for its own.
+    let caught_up = || metric(&loser, "cored_standby_caught_up_timestamp_seconds");
+    for _ in 0..2 {
+        let before = caught_up();
+        wait_until("the loser has polled", || caught_up() > before);
+    }
+    wait_until("only one fence is left", || {
+        source.call("/v3/maintenance/alarm", &json!({})).1["alarms"]
+            .as_array()
+            .expect("a fence")
+            .len()
+            == 1
+    });
+    assert!(source.http().put("key", "old").expect("a response").is_err(), "fenced");
+    take_over(&loser, &[]).expect_err("the source is fenced");
+}
+
+#[test]
+fn only_one_of_two_standbys_takes_over_from_a_cored() {
+    only_one_of_two_standbys_takes_over(&Server::start());
+}
+
+#[test]
+#[ignore = "needs an etcd"]
+fn only_one_of_two_standbys_takes_over_from_an_etcd() {
+    only_one_of_two_standbys_takes_over(&crate::follow::etcd());
+}
+
+#[test]
+fn a_cluster_that_has_taken_over_never_contacts_its_source() {
+    let source = Server::start();
+    let address = Relay::to(source.port());
+    let mut standby = standby(&[address.port], &[]);
+    standby.put("key", "proxied");
+    wait_until("it takes over", || take_over(&standby, &[]).is_ok());
+    wait_until("it has closed its connections", || address.open_connections() == 0);
+
+    let trap = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    address.point_to(&[trap.local_addr().expect("bound").port()]);
+    standby.process.kill();
+    standby.restart_with(|command| _ = command.arg(format!("--follow={}", address.url())));
+    standby.put("key", "local");
+    let status = ctl::run(&[standby.port()], &["follow", "status"]).expect("a status");
+    assert!(status.contains("not a standby"), "{status}");
+    trap.set_nonblocking(true).expect("a socket");
+    trap.accept().expect_err("nothing has connected");
+}
+
 #[test]
 fn a_fence_is_lifted_once_the_network_returns() {
     let source = Server::start();
-    let (relay, is_down) = relay_that_fails_after_the_fence(source.port());
-    let standby = standby(&[relay], &[]);
+    let (relay, is_down) = tap(source.port(), Stop::After, raises_fence);
+    let mut standby = standby(&[relay], &[]);
     let mut text = String::new();
     wait_until("a takeover reaches the fence", || {
         text = take_over(&standby, &[]).expect_err("the network fails");
@@ -172,6 +248,9 @@ fn a_fence_is_lifted_once_the_network_returns() {
         "{text}"
     );
     assert!(source.http().put("key", "x").expect("a response").is_err(), "fenced");
+    // Only the log tells the next process that the fence is its own.
+    standby.process.kill();
+    standby.restart_with(|command| _ = command.arg(format!("--follow=http://127.0.0.1:{relay}")));
     is_down.store(false, SeqCst);
     write(source.port());
     wait_until("it can take over", || take_over(&standby, &[]).is_ok());

@@ -162,6 +162,50 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     work.end(&cluster);
 }
 
+/// Starts a standby of `binary`, whose source runs the previous release. Returns both.
+fn migration(binary: &Path) -> (Cluster, Cluster) {
+    let source = start(&previous_release());
+    let follow = format!("--follow=http://127.0.0.1:{}", source.ports()[0]);
+    (source, Cluster::start_three(binary, "http", |_| vec![follow.clone()]))
+}
+
+fn take_over(standby: &Cluster) {
+    wait_until("it takes over", || ctl::run(&standby.ports(), &["follow", "take-over"]).is_ok());
+    (0..3).for_each(|at| grant(standby, at));
+}
+
+#[test]
+#[ignore = "it needs another build"]
+fn a_standby_is_upgraded_only_after_its_takeover() {
+    let (_source, mut standby) = migration(&previous_release());
+    standby.members[2].process.kill();
+    standby.members[2].place.binary = binary();
+    standby.restart(2);
+    let (status, output) = standby.members[2].process.end();
+    assert_eq!(status.code(), Some(16), "{output}");
+    assert!(output.contains("coredctl follow take-over"), "{output}");
+    standby.members[2].place.binary = previous_release();
+    standby.restart(2);
+    standby.wait_ready(2);
+
+    take_over(&standby);
+    (0..3).for_each(|at| replace(&mut standby, at, binary()));
+    wait_for_version(&standby, "0.7");
+    write_large_values(&standby, 1);
+}
+
+#[test]
+#[ignore = "it needs another build"]
+fn a_cluster_that_has_taken_over_is_downgraded() {
+    let (_source, mut cluster) = migration(&binary());
+    take_over(&cluster);
+    let (status, response) = downgrade(&cluster, "ENABLE");
+    assert_eq!(status, 200, "{response}");
+    wait_for_version(&cluster, "0.6");
+    (0..3).for_each(|at| replace(&mut cluster, at, previous_release()));
+    write_large_values(&cluster, 1);
+}
+
 #[test]
 #[ignore = "it needs another build"]
 fn a_directory_that_was_downgraded_once_more_is_rejected() {

@@ -228,23 +228,6 @@ def cut_in_conversion(guest, rounds):
     return cuts
 
 
-def cut_in_reseed(guest, rounds):
-    """Without its source, the standby must start with its old data or its new data, which are the same."""
-    ledger, cuts = Ledger(), Cuts(guest, rounds)
-    source = Member(guest, 0, "/tmp").start()
-    ledger.write(source.port)
-    ledger.check(source.port)
-    standby = Member(guest, 1, follow=url(source.port), follow_reads="local").start()
-    for cut in cuts:
-        with cut:
-            guest.wait("the standby reaches its source", lambda: standby.ctl("follow", "reseed", "--yes"))
-            standby.process.wait_for(READY, 2)
-        source.stop()
-        ledger.check(standby.start().port, serializable=True)
-        source.start()
-    return cuts
-
-
 def disk_errors(guest, rounds):
     """One request fails. The member may exit. What it acknowledges before and afterwards must survive a power cut."""
     ledger, outcomes = Ledger(), []

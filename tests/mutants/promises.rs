@@ -67,6 +67,20 @@ pub const TWO_MEMBERS: &[Mutant] = &[Mutant {
 
 pub const FOLLOWING: &[Mutant] = &[
     Mutant {
+        name: "a standby lifts the fence of another",
+        rule: "follow",
+        file: "crates/follow/src/takeover.rs",
+        replace: "self.record.fences.contains(id)",
+        with: "*id != 0",
+    },
+    Mutant {
+        name: "a standby takes over beside the fence of another",
+        rule: "follow",
+        file: "crates/follow/src/takeover.rs",
+        replace: "fence::list(feed.source()).await? != [fence]",
+        with: "false",
+    },
+    Mutant {
         name: "a takeover omits the latest changes to the users",
         rule: "follow",
         file: "crates/follow/src/takeover.rs",

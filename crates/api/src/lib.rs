@@ -149,8 +149,6 @@ pub struct Settings {
     pub log_slow: fn(&SlowRequest),
     /// The source cluster, if this cluster is a standby (`--follow`).
     pub source: Option<Arc<dyn upstream::Upstream>>,
-    /// `--follow-reads local`.
-    pub follow_reads_locally: bool,
     /// Profiles the process's CPU usage for the given duration. `None` without `--enable-pprof`.
     pub profile: Option<fn(Duration, ProfileFormat) -> ProfileFuture>,
 }

@@ -35,7 +35,7 @@ impl Properties {
     /// Whether a call waits for an unknown token to arrive from another member. The tokens of a
     /// standby's source never do.
     pub(crate) fn waits_for_token(&self) -> bool {
-        self.access != Access::Repair
+        self.access != Access::Diagnosis
     }
 
     /// Whether the method is served to anyone, even by a member that knows no users yet.
@@ -56,7 +56,7 @@ pub enum Access {
     /// Users with the root role, which the leader must confirm.
     Root,
     /// Like `Root`, but a standby needs no quorum for it while its source responds.
-    Repair,
+    Diagnosis,
 }
 
 /// A method's largest request, after decompression.
@@ -254,9 +254,8 @@ table! {
     LimitSet:             Root    Names Admin Local     unary!(limit_set), "limit/set";
     LimitList:            Root    Small Admin Local     listing!(limit_list), "limit/list";
 
-    StandbyStatus:        Repair  Small Read  Local     waits!(standby_status), "standby/status";
+    StandbyStatus:      Diagnosis Small Read  Local     waits!(standby_status), "standby/status";
     TakeOver:             Root    Small Admin Local     waits!(take_over), "standby/takeover";
-    Reseed:               Repair  Small Admin Local     waits!(reseed), "standby/reseed";
     ReportBackup:         Root    Small Write Local     unary!(report_backup), "backup/report";
 
     RosterApply:          Root    Names Admin Local     unary!(roster_apply), "roster/apply";

@@ -58,9 +58,6 @@ pub trait Upstream: Debug + Send + Sync {
     /// Whether [`Upstream::lost`] would complete immediately.
     fn is_lost(&self) -> bool;
 
-    /// Starts copying the source again, or says why that is not possible.
-    fn reseed(&self) -> BoxFuture<'static, Result<(), String>>;
-
-    /// Runs an operator's command. Returns `None` if too many are queued.
+    /// Runs an operator's command. Returns `None` if too many are queued, and after the takeover.
     fn command(&self, command: Command) -> BoxFuture<'_, Option<StandbyReport>>;
 }

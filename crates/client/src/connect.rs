@@ -160,7 +160,7 @@ impl Client {
                 match unary(&mut stream, &StatusRequest {}, usize::MAX).await {
                     Ok(status) => {
                         let cluster_id = status.header.unwrap_or_default().cluster_id;
-                        self.pin.check(ClusterIdentity { cluster_id, incarnation: 0 })?;
+                        self.pin.check(self.pin.get().unstated(cluster_id))?;
                         // A standby of 0.5 passes on responses that have its source's cluster ID.
                         status.cored_version.is_empty()
                     }

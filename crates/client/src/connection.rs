@@ -177,7 +177,7 @@ impl Stream {
             && let Some(head) = self.call.head()
         {
             let stated = head.get(CLUSTER_METADATA).and_then(ClusterIdentity::from_metadata);
-            self.pin.check(stated.unwrap_or_default())?;
+            self.pin.check(stated.unwrap_or_else(|| self.pin.get().unstated(0)))?;
             self.has_checked_metadata = true;
         }
         if self.checks_headers
@@ -185,7 +185,7 @@ impl Stream {
             && let Ok(ResponseHeader { cluster_id, .. }) =
                 ResponseHeader::decode_length_delimited(header)
         {
-            self.pin.check(ClusterIdentity { cluster_id, incarnation: 0 })?;
+            self.pin.check(self.pin.get().unstated(cluster_id))?;
         }
         Ok(())
     }

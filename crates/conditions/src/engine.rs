@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn alarms_are_told_apart() {
-        let alarms = [(2, fence_id(7, 0)), (2, 2), (1, 2), (FULL_MEMBER, 3), (9, 2)];
+        let alarms = [(2, fence_id(7)), (2, 2), (1, 2), (FULL_MEMBER, 3), (9, 2)];
         let alarms = alarms.map(|(alarm, member_id)| AlarmMember { member_id, alarm }).into();
         let found = find(&Health { alarms, ..leader_of(3) }, &[]);
         let kinds: Vec<&str> = found.iter().map(|it| it.kind.name()).collect();

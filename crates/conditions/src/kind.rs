@@ -78,7 +78,7 @@ kinds! {
     Fenced "fenced" WritesFail {
         set: "this cluster is fenced", cleared: "this cluster is no longer fenced",
         next: "Move the clients to the cluster that took over. If none did, run `coredctl alarm disarm`.",
-        page: "../standby.md#planned-switchover"
+        page: "../migration.md#take-over"
     }
     CorruptAlarm "corrupt_alarm" WritesFail {
         set: "the CORRUPT alarm rejects writes", cleared: "the CORRUPT alarm is gone",
@@ -102,13 +102,13 @@ kinds! {
     }
     SourceLost "source_lost" RequestsFail {
         set: "the source of this standby is lost", cleared: "the source is no longer lost",
-        next: "Run `coredctl follow status`. If the source will not return, take over without it.",
-        page: "../standby.md#failover"
+        next: "Run `coredctl follow status`. If the source will not return, save a snapshot here and restore it.",
+        page: "../migration.md#if-the-source-is-lost"
     }
     SourceRejectsWrites "source_rejects_writes" WritesFail {
         set: "the source of this standby rejects writes", cleared: "the source no longer rejects writes",
         next: "Run `coredctl alarm list` at the source. If another cluster took over, move the clients there.",
-        page: "../standby.md#failover"
+        page: "../migration.md#take-over"
     }
     Starting "starting" RequestsFail {
         set: "this member is starting", cleared: "this member has started",
@@ -167,18 +167,13 @@ kinds! {
     }
     StandbyDiverged "standby_diverged" Impaired {
         set: "this standby has diverged", cleared: "this standby no longer diverges",
-        next: "Run `coredctl follow status`, and then `coredctl follow reseed`.",
-        page: "../standby.md#after-a-divergence"
+        next: "Save a snapshot here if the source has lost data. Then start a new migration.",
+        page: "../migration.md#states"
     }
     StandbyBehind "standby_behind" Impaired {
         set: "this standby is behind its source", cleared: "this standby is no longer behind",
         next: "Run `coredctl follow status`.",
-        page: "../standby.md"
-    }
-    SourceIsBack "source_is_back" Impaired {
-        set: "the source that was lost is running again", cleared: "the former source is gone",
-        next: "Save the writes that only it has, and then stop its members.",
-        page: "../standby.md#failover"
+        page: "../migration.md#states"
     }
     UnknownAlarm "unknown_alarm" Impaired {
         set: "an alarm of an unknown type is raised", cleared: "the unknown alarm is gone",
@@ -189,11 +184,6 @@ kinds! {
         set: "another cluster has this one's name", cleared: "no other cluster with this name connects",
         next: "Decide which data to keep, stop the members of the other, and add them again with empty data directories.",
         page: "cluster.md#recover-from-quorum-loss"
-    }
-    Reseeding "reseeding" Warning {
-        set: "this standby is being seeded again", cleared: "this standby is no longer being seeded",
-        next: "Wait. The member keeps its data until the new copy is complete, so it needs room for both.",
-        page: "../standby.md#after-a-divergence"
     }
     PeerRejected "peer_rejected" Warning {
         set: "a connection between members is rejected", cleared: "the connection is no longer rejected",

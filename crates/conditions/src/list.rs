@@ -43,8 +43,6 @@ pub enum Reporter {
     Governor,
     Builds,
     Copies,
-    /// The thread that seeds a standby again.
-    Reseeder,
 }
 
 /// Something that is wrong.

@@ -98,15 +98,6 @@ pub(super) const AUDIT_PREFIXES: Flag = Flag {
     ..AUDIT_LOG
 };
 
-pub(super) const FOLLOW_READS: Flag = Flag {
-    default: "source",
-    form: Form::OneOf(&["source", "local"]),
-    ..follow(
-        "follow-reads",
-        "Where watches and serializable reads are served until the takeover: 'source' or 'local' (this member's data).",
-    )
-};
-
 /// `allowed-cn` in `client-transport-security`. etcd has no flag for this configuration key, so it
 /// is not in the table.
 pub(super) const CLIENT_ALLOWED_CN: Flag = etcd("", "client-cert-allowed-cn", "", Form::List, "");

@@ -83,8 +83,6 @@ pub struct Config {
     pub discovery: Option<discovery::Discovery>,
     /// The source cluster that a new standby replicates until it takes over.
     pub follow: Option<Box<discovery::Service>>,
-    /// `--follow-reads local`: a standby serves watches and serializable reads from its own data.
-    pub follow_reads_locally: bool,
     /// `--audit-log`.
     pub audit_log: Option<String>,
     /// `--audit-prefixes`.

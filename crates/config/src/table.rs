@@ -1,7 +1,7 @@
 //! The table of all etcd and cored flags. It drives the command line, environment, configuration
 //! file and `--help`; `validate` interprets the values.
 
-use super::flag::{self, AUDIT_LOG, AUDIT_PREFIXES, FOLLOW_READS, etcd, follow, no_effect, own};
+use super::flag::{self, AUDIT_LOG, AUDIT_PREFIXES, etcd, follow, no_effect, own};
 pub use super::flag::{Flag, Form, Support};
 
 const MEMBER: &str = "Member";
@@ -218,13 +218,15 @@ pub const FLAGS: &[Flag] = &[
     etcd(CLUSTERING, "discovery-cacert", "", Form::Text, "Path to the discovery CA bundle."),
     etcd(CLUSTERING, "discovery-user", "", Form::Text, "Discovery user, as NAME[:PASSWORD]."),
     etcd(CLUSTERING, "discovery-password", "", Form::Text, "Password for --discovery-user."),
-    follow("follow", "Endpoints of a source cluster to replicate as a standby until takeover."),
+    follow(
+        "follow",
+        "Endpoints of an etcd or cored to migrate from, until `coredctl follow take-over`.",
+    ),
     follow("follow-cacert", "Path to the CA bundle for verifying the source."),
     follow("follow-cert", "Path to the client certificate for the source."),
     follow("follow-key", "Path to the key of --follow-cert."),
     follow("follow-user", "User on the source with the root role, as NAME[:PASSWORD]."),
     follow("follow-password", "Password for --follow-user."),
-    FOLLOW_READS,
     etcd(
         CLUSTERING,
         "advertise-client-urls",

@@ -147,7 +147,6 @@ pub(super) fn config(
         initial_cluster,
         discovery: discovery::read(values, notices)?,
         follow: discovery::source(values)?,
-        follow_reads_locally: values.text("follow-reads") == "local",
         audit_log: match values.text("audit-log") {
             "" => None,
             path => Some(path.to_owned()),

@@ -6,10 +6,9 @@ use clap::Subcommand;
 use cored_client::Down;
 use cored_conditions::Kind;
 use cored_follow::fence;
-use cored_follow::survey::{ProbeResult, Prober as _, Seen, survey};
 use cored_proto::coredpb::standby_report::Comparison;
-use cored_proto::coredpb::{ReseedRequest, StandbyReport, StandbyStatusRequest, TakeOverRequest};
-use cored_proto::etcdserverpb::{Member, MemberListRequest};
+use cored_proto::coredpb::{StandbyReport, StandbyStatusRequest, TakeOverRequest};
+use cored_proto::etcdserverpb::MemberListRequest;
 use cored_store::standby::State;
 use futures_lite::future::zip;
 use serde_json::{Value, json};
@@ -18,14 +17,13 @@ use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::{Format, Outcome};
-use crate::probe::{self, Prober, label};
 use crate::source::Remote;
-use crate::terminal;
+use crate::{probe, survey};
 
 /// The default timeout. Comparing large stores takes minutes.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Manages a standby cluster (`cored --follow`).
+/// Manages a live migration (`cored --follow`).
 #[derive(Subcommand, Debug)]
 pub enum Follow {
     /// Shows the state, the replication lag and anything that would prevent a takeover.
@@ -41,48 +39,22 @@ pub enum Follow {
         /// Rehearse: compare the data, and list everything that would go wrong.
         #[arg(long)]
         dry_run: bool,
-        /// Take over with the data replicated so far. Rejected while any member of the source serves.
-        #[arg(long, conflicts_with = "dry_run")]
-        without_source: bool,
-        /// Do not ask before taking over without the source.
-        #[arg(long)]
-        yes: bool,
     },
-    /// Copies the source again, and replaces the data of all members once the copy is complete.
-    Reseed {
-        /// Do not ask before replacing the data.
-        #[arg(long)]
-        yes: bool,
-    },
-}
-
-/// What one member says about the standby.
-struct MemberStatus {
-    report: StandbyReport,
-    /// The progress of its new copy of the source, from its conditions.
-    reseeding: Option<String>,
 }
 
 impl Follow {
     pub async fn run(self, context: Context) -> Outcome {
         let takeover = match self {
             Follow::Status => None,
-            Follow::Reseed { yes } => return reseed(&context, yes).await,
-            Follow::TakeOver { dry_run, without_source, yes } => {
-                if without_source {
-                    confirm_loss(&context, yes).await?;
-                }
-                Some(TakeOverRequest { dry_run, without_source })
-            }
+            Follow::TakeOver { dry_run } => Some(TakeOverRequest { dry_run }),
         };
         let is_change = takeover.is_some_and(|it| !it.dry_run);
-        let status = request(&context, takeover).await?;
+        let report = request(&context, takeover).await?;
         if context.out.format() == Format::Json {
-            context.out.json(&to_json(&status))?;
+            context.out.json(&to_json(&report))?;
         } else {
-            show(&context, &status, is_change)?;
+            show(&context, &report, is_change)?;
         }
-        let report = status.report;
         if let Some(fence) = report.fence
             && is_change
         {
@@ -109,95 +81,11 @@ fn state(report: &StandbyReport) -> Option<State> {
     State::ALL.into_iter().find(|state| report.state() == state.to_proto())
 }
 
-/// Looks at the source from this machine, which may reach more of it than the standby does, and asks
-/// the operator. The standby then does the same.
-async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
-    let client = context.client()?;
-    let report = request(context, None).await?.report;
-    if !report.follows {
-        return Ok(());
-    }
-    let prober = Prober::Keys(&client);
-    let seen = survey(&prober, &report.source, &report.source_members, report.source_id).await;
-    seen.iter().for_each(|it| eprintln!("From here, {it}"));
-    report.warnings.iter().for_each(|it| eprintln!("From the standby, {it}"));
-    if let Some(alive) = seen.iter().find(|it| it.may_serve()) {
-        return Err(Failure::new(
-            Code::Error,
-            format!("the source may still accept writes: {alive}"),
-        ));
-    }
-    eprintln!("The standby has revision {}. {}", report.revision, caught_up(&report));
-    let has_diverged = state(&report) == Some(State::Diverged);
-    if has_diverged {
-        eprintln!(
-            "It has diverged, and lacks all of the source's later writes: {}",
-            report.reason.as_deref().unwrap_or_default()
-        );
-    }
-    // A script that cannot be asked goes on only if every host says that its member has exited.
-    let has_exited =
-        |it: &ProbeResult| matches!(it.seen, Seen::Down(Down::Silent { is_closed: true, .. }));
-    let is_clear = !has_diverged && !seen.is_empty() && seen.iter().all(has_exited);
-    let question =
-        "If any client can still write to the source, both clusters will accept writes. Take over?";
-    if has_yes {
-        return Ok(());
-    }
-    let is_confirmed = terminal::ask(question)?.unwrap_or(is_clear);
-    if is_confirmed { Ok(()) } else { Err(terminal::unconfirmed()) }
-}
-
-/// Tells the member whose name sorts first to copy the source. The others follow by themselves.
-async fn reseed(context: &Context, has_yes: bool) -> Outcome {
-    let client = context.client()?;
-    let status = request(context, None).await?;
-    if !status.report.follows {
-        return Err(Failure::new(Code::Error, "the cluster is not a standby"));
-    }
-    let members = client.call(&MemberListRequest::default()).await?.members;
-    let first = reach_first(&client, &members).await?;
-    show(context, &status, true)?;
-    context.out.flush()?;
-    if !status.report.source_serves {
-        let text = "the standby cannot read its source, so it may have the only copy of the data";
-        return Err(Failure::new(Code::Error, text));
-    }
-    let question = "This replaces the standby's data, which may have writes that the source has lost. Continue?";
-    terminal::confirm(has_yes, question)?;
-    first.call(&ReseedRequest {}).await?;
-    context.out.line(
-        "The standby is copying its source, and keeps its data until that is complete. Then each \
-         member restarts. See `coredctl follow status`.",
-    )
-}
-
-/// Returns a client for the member that copies the source.
-async fn reach_first(client: &Client, members: &[Member]) -> Result<Client, Failure> {
-    let named = members.iter().filter(|it| !it.client_ur_ls.is_empty());
-    let Some(first) = named.min_by_key(|it| &it.name) else {
-        return Err(Failure::Rejected("no member has started".into()));
-    };
-    let list = MemberListRequest::default();
-    // The endpoints reach a member also if its advertised URL does not.
-    let urls = [&client.settings().endpoints[..], &first.client_ur_ls].concat();
-    let identify =
-        async |url: &String| Some(client.only(url).probe(&list).await.ok()?.header?.member_id);
-    let ids = cored_follow::all(urls.iter().map(&identify)).await;
-    match ids.iter().position(|id| *id == Some(first.id)) {
-        Some(at) => Ok(client.only(&urls[at])),
-        None => Err(Failure::Rejected(format!(
-            "{} must copy the source for the others, but does not respond. Start it, or remove it first",
-            label(first)
-        ))),
-    }
-}
-
 /// Clears the alarm of a failed takeover, which the standby could not clear itself.
 async fn lift_fence(context: &Context, report: &StandbyReport, fence: u64) -> Outcome {
     let source = Client::new(Settings { endpoints: report.source.clone(), ..context.settings()? });
     match fence::lift(&Remote(&source), fence).await {
-        Ok(_) => eprintln!("Lifted the fence from this machine. The source accepts writes again."),
+        Ok(_) => eprintln!("Lifted the fence from this machine."),
         Err(error) => eprintln!("This machine cannot lift the fence either: {error}"),
     }
     Ok(())
@@ -219,7 +107,7 @@ async fn request_at(
 async fn request(
     context: &Context,
     takeover: Option<TakeOverRequest>,
-) -> Result<MemberStatus, Failure> {
+) -> Result<StandbyReport, Failure> {
     let client = context.client()?;
     let mut patient = client.settings().clone();
     if !context.has_command_timeout() {
@@ -238,26 +126,20 @@ async fn request(
             Ok(_) => request_at(&patient.only(&url), takeover).await,
             Err(error) => Err(error),
         };
-        let cause_of = |kind: Kind| {
-            let found = conditions.iter().flatten().find(|it| it["name"] == kind.name());
-            found.and_then(|it| it["cause"].as_str())
-        };
-        if let (Err(_), Some(starting)) = (&report, cause_of(Kind::Starting)) {
+        let starting = conditions.iter().flatten().find(|it| it["name"] == Kind::Starting.name());
+        if let (Err(_), Some(starting)) = (&report, starting.and_then(|it| it["cause"].as_str())) {
             failures.push(starting.to_owned());
             continue;
         }
         match report {
-            Ok(report) if !report.follows || state(&report).is_some() => {
-                let reseeding = cause_of(Kind::Reseeding).map(str::to_owned);
-                return Ok(MemberStatus { report, reseeding });
-            }
+            Ok(report) if !report.follows || state(&report).is_some() => return Ok(report),
             Ok(_) => {
                 let listed = member.call(&MemberListRequest::default()).await.unwrap_or_default();
                 let others = listed.members.into_iter().flat_map(|it| it.client_ur_ls);
                 urls.extend(others.filter(|other| !urls.contains(other)).collect::<Vec<_>>());
                 failures.push(format!("{url} is not the leader"));
             }
-            Err(error) => failures.push(match Prober::Members(&client).probe(&url).await {
+            Err(error) => failures.push(match survey::probe(&client, &url).await {
                 Err(down)
                     if !matches!(error, crate::client::Error::Status { .. })
                         || matches!(down, Down::Rejected(..)) =>
@@ -272,19 +154,11 @@ async fn request(
 }
 
 /// The output of `-w json`. Scripts depend on it, so it does not follow the protobuf message.
-fn to_json(status: &MemberStatus) -> Value {
-    let report = &status.report;
+fn to_json(report: &StandbyReport) -> Value {
     let state = state(report).map(State::name);
     if !report.follows && report.source.is_empty() {
-        return json!({
-            "follows": false,
-            "state": state,
-            "revision": report.revision,
-            "reseeding": status.reseeding,
-        });
+        return json!({ "follows": false, "state": state, "revision": report.revision });
     }
-    let urls = |it: &Member| json!({ "client": it.client_ur_ls, "peer": it.peer_ur_ls });
-    let members: Vec<Value> = report.source_members.iter().map(urls).collect();
     let compared = report
         .compared
         .map(|it| json!({ "revision": it.revision, "equal": it.equal, "took_ms": it.took_ms }));
@@ -295,9 +169,6 @@ fn to_json(status: &MemberStatus) -> Value {
         "reason": report.reason,
         "caught_up_ms": report.caught_up_ms,
         "source": report.source,
-        "source_serves": report.source_serves,
-        "source_id": report.source_id.to_string(),
-        "source_members": members,
         "source_revision": report.source_revision,
         "revision": report.revision,
         "heard_ms": report.heard_ms,
@@ -309,38 +180,20 @@ fn to_json(status: &MemberStatus) -> Value {
     });
     if let Some(waited_ms) = report.waited_ms {
         fields["waited_ms"] = json!(waited_ms);
-    } else if !report.follows {
-        fields["seen"] = json!(report.seen);
     }
-    fields["reseeding"] = json!(status.reseeding);
     fields
 }
 
-fn show(context: &Context, status: &MemberStatus, is_change: bool) -> Outcome {
-    let report = &status.report;
+fn show(context: &Context, report: &StandbyReport, is_change: bool) -> Outcome {
     let out = &context.out;
     let revision = report.revision;
     let source = report.source.join(",");
     if !report.follows {
-        if source.is_empty() {
-            return out.line("The cluster is not a standby.");
-        }
-        match report.waited_ms {
-            Some(ms) => {
-                out.line(format_args!("Took over at revision {revision}. Writes waited {ms} ms."))?;
-            }
-            None => {
-                out.line(format_args!(
-                    "Serving since revision {revision}. {}",
-                    last_contact(report)
-                ))?;
-                return out.line(format_args!(
-                    "If the members of {source} come back, stop them: they would accept writes."
-                ));
-            }
-        }
+        let Some(ms) = report.waited_ms else { return out.line("The cluster is not a standby.") };
+        out.line(format_args!("Took over at revision {revision}. Writes waited {ms} ms."))?;
         out.line(format_args!(
-            "Now stop the members of {source}. They reject writes but still serve reads."
+            "Stop the members of {source} immediately. They reject writes, but serve stale reads, and \
+             etcd still renews leases."
         ))?;
         return out.line(format_args!(
             "To go back instead, stop this cluster, then: etcdctl --endpoints {source} alarm disarm"
@@ -371,10 +224,10 @@ fn show(context: &Context, status: &MemberStatus, is_change: bool) -> Outcome {
     for rejection in rejections {
         out.line(format_args!("blocked   {rejection}"))?;
     }
-    if let Some(progress) = &status.reseeding {
-        out.line(format_args!("reseeding {progress}"))?;
-    } else if state(report) == Some(State::Diverged) {
-        out.line("next      coredctl follow reseed")?;
+    if state(report) == Some(State::Diverged) {
+        out.line(
+            "next      save a snapshot here if the source has lost data. Then start a new migration",
+        )?;
     } else if let Some(reason) = &report.reason
         && !rejections.contains(reason)
     {
@@ -405,31 +258,27 @@ mod tests {
 
     #[test]
     fn the_json_output_is_stable() {
-        let text = |report| to_json(&MemberStatus { report, reseeding: None }).to_string();
+        let text = |report| to_json(&report).to_string();
         let state = State::Serving.to_proto().into();
         let serving = StandbyReport { state, revision: 7, ..<_>::default() };
-        let expected = r#"{"follows":false,"state":"serving","revision":7,"reseeding":null}"#;
-        assert_eq!(text(serving.clone()), expected);
+        assert_eq!(text(serving.clone()), r#"{"follows":false,"state":"serving","revision":7}"#);
 
-        let without_source = StandbyReport { source: vec!["a".into()], ..serving };
-        assert!(text(without_source.clone()).ends_with(r#"null,"seen":[],"reseeding":null}"#));
-        let with_source = StandbyReport { waited_ms: Some(0), ..without_source.clone() };
-        assert!(text(with_source).ends_with(r#"null,"waited_ms":0,"reseeding":null}"#));
+        let with_source = StandbyReport { source: vec!["a".into()], ..serving };
+        let took_over = StandbyReport { waited_ms: Some(0), ..with_source.clone() };
+        assert!(text(took_over).ends_with(r#"null,"waited_ms":0}"#));
 
         let standby = StandbyReport {
             follows: true,
             state: State::TakingOver.to_proto().into(),
-            source_members: vec![Member { peer_ur_ls: vec!["p".into()], ..<_>::default() }],
             compared: Some(Comparison { revision: 6, equal: true, took_ms: 1 }),
             fence: Some(9),
-            ..without_source
+            ..with_source
         };
         let expected = concat!(
             r#"{"follows":true,"leads":false,"state":"taking over","reason":null,"#,
-            r#""caught_up_ms":null,"source":["a"],"source_serves":false,"source_id":"0","#,
-            r#""source_members":[{"client":[],"peer":["p"]}],"source_revision":null,"revision":7,"#,
+            r#""caught_up_ms":null,"source":["a"],"source_revision":null,"revision":7,"#,
             r#""heard_ms":null,"leases":0,"compared":{"revision":6,"equal":true,"took_ms":1},"#,
-            r#""refusals":[],"warnings":[],"fence":"9","reseeding":null}"#,
+            r#""refusals":[],"warnings":[],"fence":"9"}"#,
         );
         assert_eq!(text(standby), expected);
     }

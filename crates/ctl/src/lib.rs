@@ -15,7 +15,7 @@
 //! load, report       diagnostics; metrics parses /metrics, and links shows who reaches whom
 //! init               creates a cluster of waiting members
 //! recover            after the loss of a majority
-//! probe              what commands know about a member that seems down
+//! probe, survey      what commands know about a member that seems down
 //! space              storage use by key prefix
 //! follow             standby status and takeover
 //! archive            continuous backup
@@ -41,6 +41,7 @@ mod process;
 mod progress;
 mod proxy;
 mod readable;
+mod survey;
 mod terminal;
 
 mod archive;

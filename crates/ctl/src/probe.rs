@@ -4,41 +4,14 @@
 
 use std::time::Duration;
 
-use cored_client::revisions::read_at;
-use cored_client::{Down, probe_peer};
 use cored_follow::all;
-use cored_follow::survey::{self, ProbeResult, survey};
-use cored_proto::etcdserverpb::{Member, MemberListRequest, ResponseHeader};
+use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::client::Client;
 use crate::metrics::{SILENT_S, Sample};
-
-/// Probes with a client's settings.
-pub enum Prober<'a> {
-    /// Lists the members, which needs no permission, and which a standby does not leave to its source.
-    Members(&'a Client),
-    /// Reads a key, which etcd 3.4 does linearizably too.
-    Keys(&'a Client),
-}
-
-impl survey::Prober for Prober<'_> {
-    async fn probe(&self, url: &str) -> Result<ResponseHeader, Down> {
-        let header = match self {
-            Prober::Members(client) => {
-                client.only(url).probe(&MemberListRequest { linearizable: true }).await?.header
-            }
-            Prober::Keys(client) => client.only(url).probe(&read_at(0)).await?.header,
-        };
-        Ok(header.unwrap_or_default())
-    }
-
-    async fn probe_peer(&self, url: &str, greeting: &[u8]) -> bool {
-        let (Prober::Members(client) | Prober::Keys(client)) = self;
-        probe_peer(url, greeting, client.settings().dial_timeout).await
-    }
-}
+use crate::survey::{ProbeResult, survey};
 
 /// Returns the members that any endpoint knows, and what is seen at all their URLs and the endpoints.
 pub async fn survey_cluster(client: &Client) -> (Vec<Member>, Vec<ProbeResult>) {
@@ -55,7 +28,7 @@ pub async fn survey_cluster(client: &Client) -> (Vec<Member>, Vec<ProbeResult>) 
     // A new member knows its client URLs before the others do.
     members.sort_by_key(|member| (member.id, member.client_ur_ls.is_empty()));
     members.dedup_by_key(|member| member.id);
-    let seen = survey(&Prober::Members(client), &settings.endpoints, &members, cluster_id).await;
+    let seen = survey(client, &settings.endpoints, &members, cluster_id).await;
     (members, seen)
 }
 

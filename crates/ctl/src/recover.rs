@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use cored_client::Down;
 use cored_disk::survivor::Survivor;
-use cored_follow::survey::{ProbeResult, Seen, survey};
 use cored_proto::etcdserverpb::{Member, StatusRequest, StatusResponse};
 
 use crate::client::{Client, Endpoint};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::Outcome;
-use crate::probe::{self, Prober, describe, label};
+use crate::probe::{self, describe, label};
 use crate::restore::{DEFAULT_BUMP, REUSE_RISK};
+use crate::survey::{ProbeResult, Seen, survey};
 use crate::terminal;
 
 /// Recovers a cluster that has permanently lost its majority.
@@ -156,7 +156,7 @@ async fn ensure_stopped(context: &Context, members: &[Member], cluster_id: u64) 
         }
     }
     let endpoints = &client.settings().endpoints;
-    let mut seen = survey(&Prober::Members(&client), endpoints, members, cluster_id).await;
+    let mut seen = survey(&client, endpoints, members, cluster_id).await;
     // The default endpoint may belong to another cluster on this machine.
     seen.retain(|it| !matches!(it.seen, Seen::Serving(header) if header.cluster_id != cluster_id));
     if let Some(alive) = seen.iter().find(|it| it.may_serve() || has_no_quorum(it)) {

@@ -3,26 +3,18 @@
 //! A lease that has already ended at the source is imported with a TTL of 0. Nobody can renew it, and
 //! after a takeover it expires within a second.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use cored_engine::request::{
-    self, HashReply, Import, ReplyBody, Request, Slice, SliceOutput, SliceReply, TimeToLiveReply,
-};
+use cored_engine::request::{self, Import, ReplyBody, Request, TimeToLiveReply};
 use cored_proto::coredpb::Limit;
-use cored_proto::etcdserverpb as pb;
 use cored_proto::history::Changes;
 use cored_proto::mvccpb::event::EventType;
 use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::auth::Store;
 use cored_store::redo::{Change, Chunks, Write};
 use cored_store::txn::TxnError;
-use cored_store::types::{KeyRange, LeaseId, Revision};
-use prost::Message as _;
+use cored_store::types::{LeaseId, Revision};
 
 use super::feed::{LeaseTtl, Session, Sink, Snapshot};
 use super::replicator::Replicator;
-use super::verify::{Replica, verify};
 use super::{Environment, Error};
 
 impl<E: Environment> Sink<()> for Replicator<'_, E> {
@@ -33,7 +25,7 @@ impl<E: Environment> Sink<()> for Replicator<'_, E> {
     async fn verify(&mut self, source: &impl Session) -> Result<(), Error> {
         let revision = self.revision;
         let began = self.environment.now();
-        let verified = verify(source, self, revision).await;
+        let verified = self.compare(source).await;
         if let Ok(()) | Err(Error::Diverged(_)) = verified {
             let took = self.environment.now() - began;
             self.last_comparison = Some((revision, verified.is_ok(), took));
@@ -50,12 +42,14 @@ impl<E: Environment> Sink<()> for Replicator<'_, E> {
 
     async fn apply(&mut self, revisions: Vec<Changes>, leases: Vec<LeaseTtl>) -> Result<(), Error> {
         let limits = &self.options.limits;
+        let first = Revision(revisions[0].revision);
+        let last = Revision(first.0 + revisions.len() as i64 - 1);
         let chunks =
             |changes: Changes| Chunks::of(changes.events.into_iter().filter_map(write), limits);
-        let revisions: Vec<Chunks> = revisions.into_iter().map(chunks).collect();
-        let count = revisions.len() as i64;
-        self.send(Import { revisions, leases: pairs(&leases), ..self.next_import() }).await?;
-        self.revision = Revision(self.revision.0 + count);
+        let revisions = revisions.into_iter().map(chunks).collect();
+        self.send(Import { first, revisions, leases: pairs(&leases), ..self.next_import() })
+            .await?;
+        self.revision = last;
         Ok(())
     }
 
@@ -81,7 +75,10 @@ impl<E: Environment> Sink<()> for Replicator<'_, E> {
     }
 
     async fn compact(&mut self, revision: i64) -> Result<(), Error> {
-        Replica::compact(self, revision).await
+        match self.request_engine(Request::Compact { revision, physical: false }).await {
+            Ok(_) | Err(Error::Own(request::Error::Rejected(TxnError::Compacted))) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     fn users(&self) -> Option<&Store> {
@@ -96,43 +93,6 @@ impl<E: Environment> Sink<()> for Replicator<'_, E> {
         self.send(Import { users: Some(snapshot.users), ..self.next_import() }).await?;
         tracing::info!("users or roles of the source have changed, and were copied again");
         Ok(())
-    }
-}
-
-impl<E: Environment> Replica for Replicator<'_, E> {
-    async fn compact(&mut self, revision: i64) -> Result<(), Error> {
-        match self.request_engine(Request::Compact { revision, physical: false }).await {
-            Ok(_) | Err(Error::Own(request::Error::Rejected(TxnError::Compacted))) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn hash(&mut self) -> Result<(u32, i64), Error> {
-        let reply = self.request_engine(Request::HashKv { revision: 0 }).await?;
-        let HashReply { hash, compact_revision, hash_revision } = reply.typed().body;
-        // Another leader may have imported more in the meantime.
-        if hash_revision != self.revision.0 {
-            return Err(request::Error::NoLeader.into());
-        }
-        Ok((hash, compact_revision))
-    }
-
-    async fn is_etcd(&mut self) -> Result<bool, Error> {
-        Ok(false)
-    }
-
-    async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error> {
-        let request = Request::Slice(Box::new(Slice {
-            request: Arc::default(),
-            at: self.revision,
-            keys: KeyRange { start: first.into(), end: None },
-            rows_max: usize::MAX,
-            output: SliceOutput::Encoded,
-            allows_large_rows: true,
-        }));
-        let slice: SliceReply = self.request_engine(request).await?.typed().body;
-        let rows = pb::RangeResponse::decode(slice.kvs).expect("the engine has encoded them");
-        Ok((rows.kvs, slice.next.map(Bytes::from)))
     }
 }
 

@@ -7,26 +7,21 @@
 //! replicator   the leader runs a feed, and records the standby's state
 //! import       it imports each revision under the same number
 //! takeover     stop the source's writes ─▶ import its last revision ─▶ compare hashes ─▶ serve
-//! aftermath    fences a lost source that comes back, and renews the leases that it renews
 //! fence        the alarm that stops those writes
-//! survey       whether any member of a cluster that seems lost still runs
 //! ```
 //!
-//! **Invariant.** The source and the standby never both accept writes, unless an operator takes
-//! over without a source that this cluster cannot reach.
+//! **Invariant.** Of a source and all its standbys, at most one accepts writes.
 //!
 //! **It must not know** about sockets, threads or clocks. It reaches the source and the engine only
 //! through an [`Environment`], so the simulation runs the same code as the server.
 
 #![forbid(unsafe_code)]
 
-mod aftermath;
 pub mod feed;
 pub mod fence;
 mod import;
 mod monitor;
 mod replicator;
-pub mod survey;
 mod takeover;
 pub mod verify;
 
@@ -43,7 +38,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_proto::history;
 use cored_store::auth::Store;
 use cored_store::limits::Limits;
-use cored_store::standby::{OUTRUN, SourceRecord};
+use cored_store::standby::SourceRecord;
 use cored_store::types::Revision;
 use futures_channel::{mpsc, oneshot};
 use futures_lite::future::or;
@@ -71,32 +66,24 @@ pub type Sleep = Pin<Box<dyn Future<Output = ()>>>;
 /// The source, this member's engine, and time. Calls to the source go to an endpoint that the last
 /// [published](Environment::publish) state does not avoid.
 #[expect(async_fn_in_trait, reason = "everything runs in one task")]
-pub trait Environment: Remote + Clock + survey::Prober {
+pub trait Environment: Remote + Clock {
     type Session: feed::Session<File = ()>;
 
-    fn random(&self) -> u32;
+    fn random(&self) -> u64;
 
     /// Sends a request to this member's engine.
     async fn request(&self, request: Request) -> Option<EngineReply>;
 
-    /// The members that this endpoint knows, which needs no quorum.
-    async fn members_at(&self, endpoint: &str) -> Result<Vec<pb::Member>, call::Error>;
-
-    /// Like [`survey::Prober::probe`]. Also returns which cluster has responded, as far as that is known,
-    /// even if it has rejected the call.
+    /// Makes a linearizable read at one endpoint. Also returns which cluster has responded, as far as
+    /// that is known, even if it has rejected the call.
     async fn identify(&self, url: &str) -> (ClusterIdentity, Result<pb::ResponseHeader, Down>);
 
     /// The only cluster whose responses are used, by this member's calls and by those that it proxies.
     fn pinned(&self) -> ClusterIdentity;
 
-    fn pin(&self, source: ClusterIdentity);
-
     async fn connect(&self) -> Result<Self::Session, Error>;
 
     fn publish(&self, state: &SourceState);
-
-    /// Tells the operator that the source is running, after a takeover without it.
-    fn report_return(&self, cause: String);
 }
 
 /// The engine's reply, and its state at that time.
@@ -110,7 +97,6 @@ pub struct EngineReply {
     /// `None` until the member is open, which a successful reply implies.
     pub users: Option<Arc<Store>>,
     pub source: Arc<SourceRecord>,
-    pub origin: ClusterIdentity,
 }
 
 /// An operator command.
@@ -121,8 +107,6 @@ pub enum Command {
     /// Run all takeover checks without changing anything.
     Check,
     TakeOver,
-    /// Take over with the data replicated so far, because the source is lost.
-    WithoutSource,
 }
 
 /// A command, and where its report goes.
@@ -132,8 +116,6 @@ pub type OperatorRequest = (Command, oneshot::Sender<StandbyReport>);
 pub struct Options {
     /// `--follow`.
     pub endpoints: Vec<String>,
-    /// This cluster's ID, which tags the alarms that it raises at the source.
-    pub cluster_id: u64,
     /// This member's quota; negative for none.
     pub quota_bytes: i64,
     pub limits: Limits,
@@ -158,9 +140,6 @@ pub enum Error {
     /// The source has compacted revisions that the copy needs, as the text says.
     #[error("{0}")]
     Compacted(String),
-    /// Likewise, and it is the incarnation from which the standby was copied.
-    #[error("{OUTRUN}")]
-    Outrun,
     /// The source has compacted this revision before it could be compared. Its watch may still have
     /// all later ones.
     #[error("the source compacted revision {0} while it was being compared")]
@@ -183,7 +162,7 @@ impl From<history::Error> for Error {
     }
 }
 
-/// Runs one member's part. After the takeover, it only watches the source and responds to `commands`.
+/// Runs one member's part, until the cluster has taken over.
 pub async fn run(
     environment: impl Environment,
     options: Options,
@@ -193,12 +172,6 @@ pub async fn run(
     let mut replicator = replicator::Replicator::new(&source, &options);
     // The replicator learns from the monitor without a waker, so it must be polled second.
     or(source.monitor(), replicator.run(&mut commands)).await;
-    let reports = replicator::report_until_exit(replicator.revision, &mut commands);
-    let guard = async {
-        or(source.monitor(), replicator.guard()).await;
-        std::future::pending().await
-    };
-    or(reports, guard).await;
 }
 
 /// Runs `work` until `deadline`.

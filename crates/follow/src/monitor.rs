@@ -15,7 +15,7 @@ use futures_lite::future::or;
 
 use super::{Environment, Error, Remote, all, until};
 
-pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An endpoint fails if a probe takes this long. The probe goes on, and may still succeed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -88,14 +88,6 @@ impl<'a, E: Environment> Source<'a, E> {
         self.state.borrow().clone()
     }
 
-    /// Whether a cluster serves this member at some endpoint, even if it is another one.
-    pub(super) fn serves(&self) -> bool {
-        self.health
-            .borrow()
-            .iter()
-            .any(|it| it.foreign.is_some() || it.works && it.problem.is_none())
-    }
-
     /// One line for each endpoint that fails.
     pub(super) fn problems(&self) -> Vec<String> {
         let line = |(url, health): (&String, &Health)| match &health.problem {
@@ -149,6 +141,7 @@ impl<'a, E: Environment> Source<'a, E> {
                 deadline = environment.now() + PROBE_INTERVAL;
             };
             let expected = environment.pinned();
+            let found = found.or(expected.unstated(0));
             let (works, foreign, problem) = match outcome {
                 _ if expected.contradicts(found) => {
                     (false, Some(found), Some(format!("belongs to another cluster, {found}")))

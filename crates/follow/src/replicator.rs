@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cored_engine::request::{self, Import, Request};
-use cored_proto::call::ClusterIdentity;
 use cored_proto::coredpb::StandbyReport;
-use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Store;
 use cored_store::standby::{Progress, SourceRecord, State};
 use cored_store::txn::TxnError;
@@ -18,7 +16,7 @@ use futures_channel::mpsc::Receiver;
 use futures_lite::StreamExt as _;
 use futures_lite::future::{or, poll_once};
 
-use super::feed::{self, Downloads, Feed, Polled, Session as _, Work};
+use super::feed::{self, Downloads, Feed, Polled, Work};
 use super::monitor::Source;
 use super::{Command, EngineReply, Environment, Error, OperatorRequest, Options, Remote, until};
 
@@ -41,8 +39,6 @@ pub(super) struct Replicator<'a, E> {
     pub(super) revision: Revision,
     /// As of the engine's last reply.
     pub(super) record: Arc<SourceRecord>,
-    /// The source, as far as the replicated state identifies it.
-    recorded: ClusterIdentity,
     /// The attempts that have failed since the last complete poll.
     failures: u32,
     /// Whether this cluster is still a standby, and its users and roles.
@@ -73,7 +69,6 @@ impl<'a, E: Environment> Replicator<'a, E> {
             epoch: 0,
             revision: Revision::ZERO,
             record: Arc::default(),
-            recorded: ClusterIdentity::default(),
             failures: 0,
             follows: true,
             users: Arc::default(),
@@ -93,7 +88,6 @@ impl<'a, E: Environment> Replicator<'a, E> {
             if !self.follows {
                 break;
             }
-            let error = self.classify(error);
             let (text, delay) = match &error {
                 Error::Own(request::Error::NoLeader) => (String::new(), FIRST_RETRY_DELAY),
                 error if self.failures == 0 => (error.to_string(), FIRST_RETRY_DELAY),
@@ -113,25 +107,14 @@ impl<'a, E: Environment> Replicator<'a, E> {
         self.record.state(self.follows, self.environment.unix_ms())
     }
 
-    /// A source that has compacted past this standby shares no revision with it any more, so no hash
-    /// can tell whether it is only further ahead. Only the same incarnation ID proves that.
-    fn classify(&self, error: Error) -> Error {
-        match error {
-            Error::Compacted(_) if self.recorded.incarnation != 0 => Error::Outrun,
-            Error::Compacted(text) => Error::Diverged(format!(
-                "{text}, and no incarnation ID proves that it is still the same cluster"
-            )),
-            error => error,
-        }
-    }
-
     /// Tells all members that replication has diverged, or has failed more than once.
     async fn record_failure(&mut self, error: &Error) {
         self.failures += 1;
         let progress = match error {
-            Error::Diverged(reason) => Progress::Diverged(reason.clone()),
+            Error::Diverged(reason) | Error::Compacted(reason) => {
+                Progress::Diverged(reason.clone())
+            }
             Error::Own(_) => return self.failures = 0,
-            Error::Outrun => Progress::Failing(error.to_string()),
             _ if self.failures == 1 => return,
             error => Progress::Failing(error.to_string()),
         };
@@ -146,23 +129,15 @@ impl<'a, E: Environment> Replicator<'a, E> {
         self.send(Import { source: Some(record.into()), ..self.next_import() }).await
     }
 
-    /// Records the verified source, and when this cluster was last caught up with it.
-    async fn record_poll(&mut self, feed: &SourceFeed<E>, polled: Polled) -> Result<(), Error> {
-        let members = self.source.unless_lost(members(feed.source())).await?;
+    /// Records when this cluster was last caught up with the source.
+    async fn record_poll(&mut self, polled: Polled) -> Result<(), Error> {
         // A fence requested by a former leader may have reached the source only now.
         self.unfence().await?;
-        let identity = feed.source().identity();
-        let record = SourceRecord {
-            cluster_id: identity.cluster_id,
+        self.failures = 0;
+        self.write_record(SourceRecord {
             caught_up_ms: polled.caught_up_ms.unwrap_or(self.record.caught_up_ms),
             progress: Progress::Replicating,
-            members,
-        };
-        self.failures = 0;
-        self.send(Import {
-            source: Some(record.into()),
-            origin: Some(identity),
-            ..self.next_import()
+            ..(*self.record).clone()
         })
         .await
     }
@@ -197,10 +172,6 @@ impl<'a, E: Environment> Replicator<'a, E> {
             (_, Error::Own(request::Error::NoLeader)) => {
                 StandbyReport { follows: true, ..StandbyReport::default() }
             }
-            (Command::WithoutSource, _) => {
-                let served = self.serve_without(|| response.is_canceled()).await;
-                served.unwrap_or_else(|error| self.report(vec![error.to_string()]))
-            }
             (Command::Check, _) => {
                 let mut reasons = vec![error.to_string()];
                 self.rehearse(&mut reasons).await;
@@ -221,19 +192,33 @@ impl<'a, E: Environment> Replicator<'a, E> {
         let source = self.source;
         let session = source.unless_lost(self.environment.connect()).await?;
         let mut feed = source.unless_lost(Feed::open(session, downloads, self)).await?;
+        let ended = self.replicate(&mut feed, commands).await;
+        if let Err(Error::Source(_) | Error::SourceLost(_)) = ended {
+            feed.close(self).await?;
+        }
+        ended
+    }
+
+    async fn replicate(
+        &mut self,
+        feed: &mut SourceFeed<E>,
+        commands: &mut Receiver<OperatorRequest>,
+    ) -> Result<(), Error> {
+        let source = self.source;
+        // The previous feed may have been closed without some TTLs.
+        source.unless_lost(feed.poll_state(self, usize::MAX)).await?;
         // No command may see the state of the previous attempt.
-        self.perform(&mut feed, Work::Poll).await?;
+        self.perform(feed, Work::Poll).await?;
         tracing::info!(revision = self.revision.0, "following the source");
         while self.follows {
             let work = async { LoopEvent::Feed(source.unless_lost(feed.wait()).await) };
             let command = async { LoopEvent::Command(next(commands).await) };
             match or(command, work).await {
-                LoopEvent::Feed(work) => self.perform(&mut feed, work?).await?,
+                LoopEvent::Feed(work) => self.perform(feed, work?).await?,
                 LoopEvent::Command((command, response)) => {
                     let mut reasons = Vec::new();
-                    let done = self
-                        .execute(command, &mut feed, &mut reasons, || response.is_canceled())
-                        .await;
+                    let done =
+                        self.execute(command, feed, &mut reasons, || response.is_canceled()).await;
                     reasons.extend(done.as_ref().err().map(Error::to_string));
                     let report = done.as_ref().ok().cloned().flatten();
                     // The operator may have disconnected.
@@ -244,7 +229,7 @@ impl<'a, E: Environment> Replicator<'a, E> {
                     if self.follows
                         && let Some(work) = poll_once(feed.wait()).await
                     {
-                        self.perform(&mut feed, work?).await?;
+                        self.perform(feed, work?).await?;
                     }
                 }
             }
@@ -254,10 +239,14 @@ impl<'a, E: Environment> Replicator<'a, E> {
 
     async fn perform(&mut self, feed: &mut SourceFeed<E>, work: Work) -> Result<(), Error> {
         let source = self.source;
-        let polled = source.unless_lost(feed.perform(work, self)).await?;
+        let polled = match work {
+            // The loss of the source must not cancel an import.
+            Work::Apply(_) => feed.perform(work, self).await?,
+            Work::Poll => source.unless_lost(feed.perform(work, self)).await?,
+        };
         self.lease_count = feed.lease_count();
         if let Some(polled) = polled {
-            self.record_poll(feed, polled).await?;
+            self.record_poll(polled).await?;
         } else if !self.state().is_healthy() {
             feed.hurry_poll(self.revision);
         }
@@ -266,9 +255,8 @@ impl<'a, E: Environment> Replicator<'a, E> {
 
     /// Checks that this member leads a standby cluster, and loads its revision.
     async fn begin(&mut self) -> Result<(), Error> {
-        self.read_position().await?;
-        // An earlier attempt may have met an incarnation that it could not verify.
-        self.environment.pin(self.recorded);
+        self.revision = self.request_engine(Request::ReadIndex).await?.revision;
+        self.epoch = self.reported_epoch;
         // Send an empty import as a probe: it is rejected unless this member is the leader and no
         // earlier import is in flight.
         self.send(self.next_import()).await?;
@@ -281,25 +269,18 @@ impl<'a, E: Environment> Replicator<'a, E> {
         }
     }
 
-    pub(super) async fn read_position(&mut self) -> Result<(), Error> {
-        self.revision = self.request_engine(Request::ReadIndex).await?.revision;
-        self.epoch = self.reported_epoch;
-        Ok(())
-    }
-
     pub(super) async fn request_engine(
         &mut self,
         request: Request,
     ) -> Result<request::Reply, Error> {
         let replied = self.environment.request(request).await;
-        let EngineReply { reply, follows, epoch, users, source, origin } =
+        let EngineReply { reply, follows, epoch, users, source } =
             replied.ok_or(request::Error::Stopped)?;
         self.follows = follows;
         self.reported_epoch = epoch;
         if let Some(users) = users {
             self.users = users;
         }
-        self.recorded = source.identity(origin);
         self.record = source;
         Ok(reply?)
     }
@@ -317,30 +298,6 @@ impl<'a, E: Environment> Replicator<'a, E> {
             }
             done => done.map(drop),
         }
-    }
-}
-
-/// The source's members, with only their IDs and URLs.
-async fn members(source: &impl Remote) -> Result<Vec<pb::Member>, Error> {
-    let urls = |pb::Member { id, peer_ur_ls, client_ur_ls, .. }| pb::Member {
-        id,
-        peer_ur_ls,
-        client_ur_ls,
-        ..<_>::default()
-    };
-    let members = source.call(&pb::MemberListRequest::default()).await?.members;
-    Ok(members.into_iter().map(urls).collect())
-}
-
-/// Responds to commands after the takeover, which happened at `revision`.
-pub(super) async fn report_until_exit(
-    revision: Revision,
-    commands: &mut Receiver<OperatorRequest>,
-) {
-    while let Some((_, response)) = commands.next().await {
-        let state = State::Serving.to_proto().into();
-        let report = StandbyReport { state, revision: revision.0, ..StandbyReport::default() };
-        let _ = response.send(report);
     }
 }
 

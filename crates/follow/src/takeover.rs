@@ -3,9 +3,11 @@
 //! ```text
 //! check    the source is reachable, has no alarms, has the same users (else they are copied again),
 //!          and has the same hash at the same revision
-//! fence    make the source reject writes. It still serves reads and watches
+//! fence    log a random ID, and make the source reject writes under it. It still serves reads
+//!          and watches
 //! reach    import the source's last revision
-//! serve    send the final import, after which this cluster accepts writes
+//! serve    if the source has this fence and no other, send the final import, after which this
+//!          cluster accepts writes
 //! ```
 
 use std::collections::BTreeSet;
@@ -15,14 +17,12 @@ use cored_engine::request::{Import, ReplyBody, Request};
 use cored_proto::coredpb::StandbyReport;
 use cored_proto::coredpb::standby_report::Comparison;
 use cored_proto::etcdserverpb as pb;
-use cored_store::standby::{Progress, SourceRecord, is_fence};
+use cored_store::standby::{Progress, SourceRecord, fence_id, is_fence};
 use cored_store::types::Revision;
 
 use super::feed::{RECHECKED_AT_TAKEOVER, RECHECKED_PER_POLL, Sink as _, has_users};
-use super::monitor::PROBE_INTERVAL;
 use super::replicator::{Replicator, SourceFeed};
-use super::survey::{ProbeResult, survey};
-use super::{Command, Environment, Error, Remote as _, all, fence, until};
+use super::{Command, Environment, Error, Remote as _, fence, until};
 
 /// Maximum time that the source stays fenced. After that the alarm is cleared and the source
 /// accepts writes again.
@@ -34,12 +34,9 @@ const COMPARISONS_MAX: usize = 5;
 /// If the hash comparison took at most this long, it is repeated while the source is fenced.
 const QUICK_COMPARISON: Duration = Duration::from_millis(200);
 
-/// A takeover without the source first tries for this long to reach it, which outlasts an election
-/// there, even with a split vote.
-const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long each endpoint may take to list the source's members before that.
-const LIST_TIMEOUT: Duration = Duration::from_millis(500);
+/// How many of its latest fences a standby remembers. An earlier one that is raised only then must be
+/// lifted by an operator.
+const FENCES_MAX: usize = 256;
 
 /// Maximum replication lag, in revisions, at which the source may be fenced.
 const LAG_MAX: i64 = 1000;
@@ -62,7 +59,6 @@ impl<E: Environment> Replicator<'_, E> {
                     return self.take_over(feed, is_abandoned).await.map(Some);
                 }
             }
-            Command::WithoutSource => return self.serve_without(is_abandoned).await.map(Some),
         }
         Ok(None)
     }
@@ -80,7 +76,8 @@ impl<E: Environment> Replicator<'_, E> {
         if fence.is_some() {
             reasons.push(format!(
                 "the source may still reject writes. This cluster retries lifting its fence every \
-                 second. To lift it from elsewhere: etcdctl --endpoints {} alarm disarm",
+                 second. To lift it from elsewhere, if no other cluster follows the source: \
+                 etcdctl --endpoints {} alarm disarm",
                 endpoints.join(",")
             ));
         }
@@ -97,31 +94,16 @@ impl<E: Environment> Replicator<'_, E> {
                 None
             },
             source: endpoints.clone(),
-            source_serves: self.source.serves(),
-            source_id: self.record.cluster_id,
-            source_members: self.record.members.clone(),
             source_revision: state.revision(now),
             revision: self.revision.0,
             heard_ms: state.confirmed.map(|(at, _)| (now - at).as_millis() as u64),
             leases: self.lease_count as u64,
             compared,
             rejections: reasons,
-            warnings: self.warnings(),
+            warnings: self.source.problems(),
             fence,
             waited_ms: None,
-            seen: Vec::new(),
         }
-    }
-
-    /// What makes a takeover less reliable, without blocking it.
-    fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.source.problems();
-        let given = self.options.endpoints.len();
-        let members = self.record.members.len();
-        if given < members {
-            warnings.push(format!("--follow names {given} of the source's {members} members"));
-        }
-        warnings
     }
 
     /// Runs the checks for a status report, which any member can.
@@ -161,8 +143,7 @@ impl<E: Environment> Replicator<'_, E> {
     /// Runs every check that needs no replication, whether or not the others pass.
     pub(super) async fn rehearse(&mut self, reasons: &mut Vec<String>) {
         self.check_source(reasons).await;
-        // Clearing an alarm that does not exist needs the same permission as the fence.
-        match fence::lift(self.source, self.new_fence()).await {
+        match fence::check_permission(self.source).await {
             Err(Error::Source(error)) => {
                 reasons.push(format!("cannot stop the source's writes: {error}"))
             }
@@ -215,14 +196,21 @@ impl<E: Environment> Replicator<'_, E> {
         let source = self.source;
         source.unless_lost(feed.catch_up(self, LAG_MAX)).await?;
         if is_abandoned() {
-            return Err(abandoned());
+            return Err(Error::Rejected("the operator disconnected before the takeover".into()));
         }
-        let progress = Progress::TakingOver;
-        self.write_record(SourceRecord { progress, ..(*self.record).clone() }).await?;
+        // Any later leader must be able to lift the fence, so its ID is durable before it is raised.
+        let fence = fence_id(self.environment.random());
+        let mut record = SourceRecord { progress: Progress::TakingOver, ..(*self.record).clone() };
+        if record.fences.len() == FENCES_MAX {
+            record.fences.remove(0);
+        }
+        record.fences.push(fence);
+        self.write_record(record).await?;
         let began = self.environment.now();
         let finished = async {
-            source.unless_lost(self.finish(feed)).await?;
-            self.serve().await
+            source.unless_lost(self.finish(feed, fence)).await?;
+            self.sent_final_import = true;
+            self.send(Import { is_last: true, ..self.next_import() }).await
         };
         let served = until(source.environment, began + FENCE_TIMEOUT, finished).await;
         let served = served.unwrap_or_else(|| {
@@ -242,19 +230,13 @@ impl<E: Environment> Replicator<'_, E> {
             return Err(error);
         }
         let waited = (self.environment.now() - began).as_millis() as u64;
-        if has_users(source, &self.users).await.is_ok_and(|it| it == Some(false)) {
-            tracing::warn!(
-                "the source's users or roles changed just before the takeover: apply the same \
-                 changes here"
-            );
-        }
         tracing::info!(revision = self.revision.0, waited_ms = waited, "took over from the source");
         Ok(StandbyReport { follows: false, waited_ms: Some(waited), ..self.report(Vec::new()) })
     }
 
     /// Fences the source, and imports its last state.
-    async fn finish(&mut self, feed: &mut SourceFeed<E>) -> Result<(), Error> {
-        let fence = *self.fence.insert(self.new_fence());
+    async fn finish(&mut self, feed: &mut SourceFeed<E>, fence: u64) -> Result<(), Error> {
+        self.fence = Some(fence);
         fence::raise(feed.source(), fence).await?;
         // This reads the revision again after each round, because a lease revocation that was already
         // in progress may still have deleted keys.
@@ -268,21 +250,21 @@ impl<E: Environment> Replicator<'_, E> {
             let text = "users or roles of the source changed during the takeover; try again";
             return Err(Error::Rejected(text.to_owned()));
         }
+        // Of two standbys, the one whose fence is raised second sees both. The winner's fence stays.
+        if fence::list(feed.source()).await? != [fence] {
+            let text = "the source has another fence, or this cluster's was lifted";
+            return Err(Error::Rejected(text.to_owned()));
+        }
         Ok(())
     }
 
-    async fn serve(&mut self) -> Result<(), Error> {
-        self.sent_final_import = true;
-        self.send(Import { is_last: true, ..self.next_import() }).await
-    }
-
-    pub(super) fn new_fence(&self) -> u64 {
-        fence::id(self.options.cluster_id, self.environment.random() as u16)
-    }
-
-    /// Clears any fence that this cluster has raised at the source.
+    /// Lifts the fences that this cluster has raised at the source.
     pub(super) async fn unfence(&mut self) -> Result<(), Error> {
-        let fences = fence::find(self.source, Some(self.options.cluster_id)).await?;
+        if self.record.fences.is_empty() {
+            return Ok(());
+        }
+        let mut fences = fence::list(self.source).await?;
+        fences.retain(|id| self.record.fences.contains(id));
         if fences.is_empty() {
             self.fence = None;
             return Ok(());
@@ -293,57 +275,7 @@ impl<E: Environment> Replicator<'_, E> {
             fence::lift(self.source, id).await?;
         }
         self.fence = None;
-        tracing::warn!("the source accepts writes again");
+        tracing::warn!("lifted this cluster's fence at the source");
         Ok(())
     }
-
-    /// Takes over with the data replicated so far, unless the source may still accept writes at
-    /// any of its endpoints or members.
-    pub(super) async fn serve_without(
-        &mut self,
-        is_abandoned: impl Fn() -> bool,
-    ) -> Result<StandbyReport, Error> {
-        let environment = self.environment;
-        let endpoints = &self.options.endpoints;
-        let began = environment.now();
-        // A member without a quorum still knows the others.
-        let list = |url| until(environment, began + LIST_TIMEOUT, environment.members_at(url));
-        let listed = all(endpoints.iter().map(|url| list(url))).await;
-        let mut members = self.record.members.clone();
-        members.extend(listed.into_iter().flatten().flatten().flatten());
-        let seen = loop {
-            let round = environment.now();
-            let seen = survey(environment, endpoints, &members, self.record.cluster_id).await;
-            if let Some(alive) = seen.iter().find(|it| it.may_serve()) {
-                return Ok(
-                    self.report(vec![format!("the source may still accept writes: {alive}")])
-                );
-            }
-            if environment.now() >= began + SOURCE_TIMEOUT {
-                break seen;
-            }
-            environment.sleep_until(round + PROBE_INTERVAL).await;
-        };
-        if is_abandoned() {
-            return Err(abandoned());
-        }
-        self.read_position().await?;
-        if self.record.progress == Progress::TakingOver {
-            // That would tell the members that the source is fenced.
-            let progress = Progress::Failing("the source is lost".to_owned());
-            self.write_record(SourceRecord { progress, ..(*self.record).clone() }).await?;
-        }
-        self.serve().await?;
-        let seen: Vec<String> = seen.iter().map(ProbeResult::to_string).collect();
-        tracing::warn!(
-            revision = self.revision.0,
-            seen = seen.join("; "),
-            "serving without the source"
-        );
-        Ok(StandbyReport { follows: false, seen, ..self.report(Vec::new()) })
-    }
-}
-
-fn abandoned() -> Error {
-    Error::Rejected("the operator disconnected before the takeover".into())
 }

@@ -2,70 +2,77 @@
 //!
 //! A source that was rolled back, or an etcd that was restored, has its old identity, and can reach the same revision with
 //! the same last change. Only a checksum of everything tells, and `HashKV` is one that both sides
-//! maintain. Where the two hashes cannot be compared, all keys are.
+//! maintain. Where the two hashes cannot be compared, all keys are. The copy is not compacted to make
+//! them comparable, because an impostor could then erase its history.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
+use cored_engine::request::{self, HashReply, Request, Slice, SliceOutput, SliceReply};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::history::ALL;
 use cored_proto::mvccpb::KeyValue;
-use cored_store::types::Revision;
+use cored_store::types::{KeyRange, Revision};
+use prost::Message as _;
 
 use super::feed::Session;
-use super::{Error, Remote};
+use super::replicator::Replicator;
+use super::{ClusterIdentity, Environment, Error, Remote};
 
-/// The copy, which does not change during a verification.
-#[expect(async_fn_in_trait, reason = "everything runs in one task")]
-pub trait Replica {
-    /// Compacts at `revision`, unless it cannot, or already has at that or a later one.
-    async fn compact(&mut self, revision: i64) -> Result<(), Error>;
-
-    /// `HashKV` at the latest revision, and the compaction revision.
-    async fn hash(&mut self) -> Result<(u32, i64), Error>;
-
-    async fn is_etcd(&mut self) -> Result<bool, Error>;
-
-    /// The keys from `first` up to the returned key, which is `None` at the end.
-    async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error>;
-}
-
-/// Compares both at `at`, the copy's latest revision. Fails with [`Error::Diverged`] if they differ.
-pub async fn verify(
-    source: &impl Session,
-    copy: &mut impl Replica,
-    at: Revision,
-) -> Result<(), Error> {
-    // There is no reliable hash at a compaction's own revision.
-    let theirs = match source.hash(at).await {
-        Err(Error::Source(error)) if error.is_compacted() => None,
-        Err(error) => return Err(error),
-        Ok(theirs) if theirs.compact_revision < at.0 => Some(theirs),
-        Ok(_) => None,
-    };
-    if let Some(pb::HashKvResponse { hash, compact_revision, .. }) = theirs {
-        if compact_revision > 0 {
-            copy.compact(compact_revision).await?;
-        }
-        let (own, compacted) = copy.hash().await?;
-        if compacted.max(0) == compact_revision.max(0) {
-            if own == hash {
-                return Ok(());
+impl<E: Environment> Replicator<'_, E> {
+    /// Compares both clusters at this one's latest revision, and changes neither. Fails with
+    /// [`Error::Diverged`] if they differ.
+    pub(super) async fn compare(&mut self, source: &impl Session) -> Result<(), Error> {
+        let at = self.revision;
+        // There is no reliable hash at a compaction's own revision.
+        let theirs = match source.hash(at).await {
+            Err(Error::Source(error)) if error.is_compacted() => None,
+            Err(error) => return Err(error),
+            Ok(theirs) if theirs.compact_revision < at.0 => Some(theirs),
+            Ok(_) => None,
+        };
+        if let Some(theirs) = theirs {
+            let own: HashReply =
+                self.request_engine(Request::HashKv { revision: 0 }).await?.typed().body;
+            // Another leader may have imported more in the meantime.
+            if own.hash_revision != at.0 {
+                return Err(request::Error::NoLeader.into());
             }
-            // A bump of the revision compacts, and leaves an entry without a key in etcd's format,
-            // which etcd hashes forever.
-            let status = source.call(&pb::StatusRequest {}).await?;
-            let has_etcd = status.cored_version.is_empty() || copy.is_etcd().await?;
-            if compacted <= 0 || !has_etcd {
-                return Err(differs(at));
+            if own.compact_revision.max(0) == theirs.compact_revision.max(0) {
+                if own.hash == theirs.hash {
+                    return Ok(());
+                }
+                // A bump of the revision compacts, and leaves an entry without a key in etcd's format,
+                // which etcd hashes forever.
+                let is_etcd = source.identity().incarnation == ClusterIdentity::ETCD;
+                if own.compact_revision <= 0 || !is_etcd {
+                    return Err(differs(at));
+                }
             }
         }
+        let mut first = Some(Bytes::from_static(ALL));
+        while let Some(key) = first {
+            let (own, next) = self.page(key.clone()).await?;
+            compare_page(source, key, next.clone(), &own, at).await?;
+            first = next;
+        }
+        Ok(())
     }
-    let mut first = Some(Bytes::from_static(ALL));
-    while let Some(key) = first {
-        let (own, next) = copy.page(key.clone()).await?;
-        compare_page(source, key, next.clone(), &own, at).await?;
-        first = next;
+
+    /// This cluster's keys from `first` up to the returned key, which is `None` at the end.
+    async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error> {
+        let request = Request::Slice(Box::new(Slice {
+            request: Arc::default(),
+            at: self.revision,
+            keys: KeyRange { start: first.into(), end: None },
+            rows_max: usize::MAX,
+            output: SliceOutput::Encoded,
+            allows_large_rows: true,
+        }));
+        let slice: SliceReply = self.request_engine(request).await?.typed().body;
+        let rows = pb::RangeResponse::decode(slice.kvs).expect("the engine has encoded them");
+        Ok((rows.kvs, slice.next.map(Bytes::from)))
     }
-    Ok(())
 }
 
 /// Checks that `own` is what the source has at `at`, from `key` up to `end` or else to the last key.

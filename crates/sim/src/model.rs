@@ -162,10 +162,11 @@ impl ControlModel {
                 self.alarms.remove(&(*alarm, *member));
             }
             Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
-            Control::Standby(change) if !self.standby.is_active => {
-                return Err(format!("{change:?} is logged, but the cluster is not a standby"));
+            Control::Standby(_) | Control::Source(_) if !self.standby.is_active => {
+                return Err(format!("{control:?} is logged, but the cluster is not a standby"));
             }
             Control::Standby(change) => self.standby.apply(change),
+            Control::Source(source) => self.standby.source = Arc::clone(source),
             Control::Version(version) => self.version = *version,
             Control::Roster(roster) => self.roster.clone_from(roster),
             Control::Move { range, to } if self.map.source(range, *to).is_some() => {

@@ -1,6 +1,10 @@
 //! The parameters of a run.
 
 use cored_engine::replay::CheckpointState;
+use cored_store::format_version::Release;
+use cored_store::standby::{SourceRecord, Standby};
+
+use super::source::FIRST_IDENTITY;
 
 /// The length of a run, what can happen in it, and what it reports.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +56,11 @@ impl Plan {
     /// The state before the first log entry. A real standby has it in its first checkpoint.
     pub(super) fn first_state(&self) -> CheckpointState {
         let mut state = CheckpointState::default();
-        state.control.standby.is_active = self.follows;
+        if self.follows {
+            let source = SourceRecord { identity: FIRST_IDENTITY, ..SourceRecord::default() };
+            state.control.standby = Standby { is_active: true, source: source.into() };
+            state.control.version.release = Release::OWN;
+        }
         state
     }
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use cored_engine::request::Request;
 use cored_follow::feed::{Download, Session, Snapshot};
-use cored_follow::survey::Prober;
 use cored_follow::{
     Clock, Command, EngineReply, Environment, OperatorRequest, Options, Remote, Sleep, SourceState,
 };
@@ -25,7 +24,7 @@ use futures_channel::{mpsc, oneshot};
 use pb::alarm_request::AlarmAction;
 use prost::Message as _;
 
-use super::source::{AlarmCall, ENDPOINTS, MemberState, Source, URLS, change_role};
+use super::source::{AlarmCall, FIRST_IDENTITY, Source, URLS, change_role};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -46,7 +45,6 @@ struct Shared {
     reply: RefCell<Option<EngineReply>>,
     /// The index of the endpoint that calls and the feed use.
     endpoint: Cell<usize>,
-    pin: Cell<ClusterIdentity>,
 }
 
 impl Replicator {
@@ -57,13 +55,16 @@ impl Replicator {
             request: Default::default(),
             reply: Default::default(),
             endpoint: Default::default(),
-            pin: Default::default(),
         });
-        let endpoints = URLS[..ENDPOINTS].iter().map(ToString::to_string).collect();
-        let options =
-            Options { endpoints, cluster_id: 7 << 32, quota_bytes: -1, limits: Limits::SMALL };
+        let endpoints = URLS.iter().map(ToString::to_string).collect();
+        let options = Options { endpoints, quota_bytes: -1, limits: Limits::SMALL };
         let (commands, received) = mpsc::channel(1);
-        let run = Box::pin(cored_follow::run(Simulated(Rc::clone(&shared)), options, received));
+        let run = cored_follow::run(Simulated(Rc::clone(&shared)), options, received);
+        // It is still polled after the takeover.
+        let run = Box::pin(async {
+            run.await;
+            std::future::pending().await
+        });
         Replicator { run, shared, commands }
     }
 
@@ -121,10 +122,7 @@ impl Shared {
         let method = Method::at(C::PATH).expect("a method");
         let request = request.encode_to_vec();
         let deadline = self.source.borrow().now + CALL_TIMEOUT;
-        let responds = |source: &Source| match method {
-            Method::MemberList => source.members[member] != MemberState::Silent,
-            _ => source.serves_at(member),
-        };
+        let responds = |source: &Source| source.serves_at(member);
         self.wait(deadline, &is_avoided, responds).await?;
         if method == Method::Alarm
             && let Ok(change) = pb::AlarmRequest::decode(&request[..])
@@ -141,14 +139,13 @@ impl Shared {
         Ok(C::Response::decode(&response[..]).expect("its response"))
     }
 
-    /// Like the client's pin, fails unless the source is the cluster that was met first.
+    /// Like the client's pin, fails unless the source is the cluster that was copied.
     fn check_pin(&self) -> Result<(), Error> {
-        let expected = self.pin.get();
+        let expected = FIRST_IDENTITY;
         let found = self.source.borrow().identity();
         if !expected.admits(found) {
             return Err(Error::OtherCluster { expected, found });
         }
-        self.pin.set(found);
         Ok(())
     }
 
@@ -179,19 +176,6 @@ impl Remote for Simulated {
     }
 }
 
-impl Prober for Simulated {
-    async fn probe(&self, url: &str) -> Result<pb::ResponseHeader, Down> {
-        match self.0.call(member_at(url), &history::read_at(0), || false).await {
-            Ok(response) => Ok(response.header.unwrap_or_default()),
-            Err(error) => Err(Down::Silent { why: error.to_string(), is_closed: false }),
-        }
-    }
-
-    async fn probe_peer(&self, _: &str, _: &[u8]) -> bool {
-        unreachable!("the source has no peer URLs")
-    }
-}
-
 impl Clock for Simulated {
     fn now(&self) -> Duration {
         self.0.source.borrow().now
@@ -212,8 +196,8 @@ impl Clock for Simulated {
 impl Environment for Simulated {
     type Session = SimulatedSession;
 
-    fn random(&self) -> u32 {
-        self.0.random.borrow_mut().number() as u32
+    fn random(&self) -> u64 {
+        self.0.random.borrow_mut().number()
     }
 
     async fn request(&self, request: Request) -> Option<EngineReply> {
@@ -222,24 +206,18 @@ impl Environment for Simulated {
         Some(poll_fn(|_| self.0.reply.take().map_or(Poll::Pending, Poll::Ready)).await)
     }
 
-    async fn members_at(&self, endpoint: &str) -> Result<Vec<pb::Member>, Error> {
-        let request = pb::MemberListRequest::default();
-        Ok(self.0.call(member_at(endpoint), &request, || false).await?.members)
-    }
-
     async fn identify(&self, url: &str) -> (ClusterIdentity, Result<pb::ResponseHeader, Down>) {
-        match self.probe(url).await {
-            Ok(header) => (self.0.source.borrow().identity(), Ok(header)),
-            Err(down) => (ClusterIdentity::default(), Err(down)),
+        match self.0.call(member_at(url), &history::read_at(0), || false).await {
+            Ok(read) => (self.0.source.borrow().identity(), Ok(read.header.unwrap_or_default())),
+            Err(error) => {
+                let down = Down::Silent { why: error.to_string(), is_closed: false };
+                (ClusterIdentity::default(), Err(down))
+            }
         }
     }
 
     fn pinned(&self) -> ClusterIdentity {
-        self.0.pin.get()
-    }
-
-    fn pin(&self, source: ClusterIdentity) {
-        self.0.pin.set(source);
+        FIRST_IDENTITY
     }
 
     async fn connect(&self) -> Result<SimulatedSession, cored_follow::Error> {
@@ -250,10 +228,6 @@ impl Environment for Simulated {
             restarts: self.0.source.borrow().restarts,
             last: Revision::ZERO,
         })
-    }
-
-    fn report_return(&self, cause: String) {
-        unreachable!("a lost source does not come back, but {cause}")
     }
 
     fn publish(&self, state: &SourceState) {

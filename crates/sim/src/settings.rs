@@ -81,7 +81,8 @@ impl Settings {
         plan.crashes &= draws.flag("crashes", 75);
         plan.disk_faults &= draws.flag("disk_faults", 50);
         if plan.changes && !plan.malformed {
-            plan.releases |= draws.flag("releases", 20);
+            // A standby is neither upgraded nor downgraded.
+            plan.releases |= draws.flag("releases", 20) && !plan.follows;
         }
         let (lanes, sizes) = if plan.load {
             let sizes = Sizes::large(draws.by("large_values", |_| (seed + 1) % 2) != 0);

@@ -27,8 +27,12 @@ use super::violation::{Violation, expect_equal};
 /// The client URLs of the source's members.
 pub(super) const URLS: [&str; 3] = ["source-1", "source-2", "source-3"];
 
-/// How many of them `--follow` names.
-pub(super) const ENDPOINTS: usize = 2;
+/// The source's identity until it is restored.
+pub(super) const FIRST_IDENTITY: ClusterIdentity =
+    ClusterIdentity { cluster_id: 1, incarnation: 7 };
+
+/// The fence of another standby.
+const RIVALS_FENCE: u64 = 0xfe2c;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum MemberState {
@@ -82,19 +86,22 @@ pub(super) struct Source {
     /// Counts the events that close all connections.
     pub(super) restarts: u64,
     pub(super) is_lost: bool,
+    /// Whether another standby has taken over, and accepts writes.
+    pub(super) has_rival: bool,
 }
 
 impl Source {
     pub(super) fn header(&self) -> pb::ResponseHeader {
         pb::ResponseHeader {
-            cluster_id: 1 + self.restores,
+            cluster_id: FIRST_IDENTITY.cluster_id + self.restores,
             revision: self.states.latest().0,
             ..<_>::default()
         }
     }
 
     pub(super) fn identity(&self) -> ClusterIdentity {
-        ClusterIdentity { cluster_id: self.header().cluster_id, incarnation: 7 + self.restores }
+        let incarnation = FIRST_IDENTITY.incarnation + self.restores;
+        ClusterIdentity { cluster_id: self.header().cluster_id, incarnation }
     }
 
     pub(super) fn is_broken(&self) -> bool {
@@ -146,7 +153,7 @@ impl Source {
     }
 
     /// Executes a client request, unless it is rejected. Never compacts above `imported`, since the
-    /// standby would then have to copy the source again.
+    /// standby would then diverge.
     pub(super) fn serve(&mut self, request: &Request, imported: Revision) {
         if !self.is_serving() || !self.has_quorum() {
             return;
@@ -200,10 +207,15 @@ impl Source {
         self.members[member] == MemberState::Up && self.has_quorum()
     }
 
-    /// Whether some member serves, and an endpoint of `--follow` can tell its URL.
-    pub(super) fn can_be_found(&self) -> bool {
-        (0..URLS.len()).any(|member| self.serves_at(member))
-            && self.members[..ENDPOINTS].iter().any(|it| *it != MemberState::Silent)
+    /// Lets another standby take over, if no fence is raised, or lets an operator undo that.
+    pub(super) fn toggle_rival(&mut self) {
+        if self.has_rival {
+            // If the fence is gone, the violation must remain visible.
+            self.has_rival = !self.fences.remove(&RIVALS_FENCE);
+        } else if self.is_serving() {
+            self.has_rival = true;
+            self.fences.insert(RIVALS_FENCE);
+        }
     }
 
     /// Executes the alarm call at this index.
@@ -257,21 +269,9 @@ impl Source {
                 let auth_revision = self.users.revision();
                 pb::AuthStatusResponse { header, enabled: false, auth_revision }.encode_to_vec()
             }
-            Method::Status => {
-                pb::StatusResponse { cored_version: "0.5.0".into(), ..<_>::default() }
-                    .encode_to_vec()
-            }
+            Method::Status => Vec::new(),
             Method::LimitList => {
                 LimitListResponse { header, limits: self.limits.list() }.encode_to_vec()
-            }
-            Method::MemberList => {
-                let member = |(id, url): (u64, &str)| pb::Member {
-                    id,
-                    client_ur_ls: vec![url.to_owned()],
-                    ..<_>::default()
-                };
-                let members = (1..).zip(URLS).map(member).collect();
-                pb::MemberListResponse { header, members }.encode_to_vec()
             }
             other => unreachable!("a replicator does not call {other:?}"),
         })

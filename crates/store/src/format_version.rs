@@ -23,7 +23,7 @@ const V0_7: Release = Release::new(0, 7);
 pub type Formats = &'static [(Release, u8)];
 
 /// The tags of log records: writes, control records and memberships (the module `redo`).
-pub const RECORDS: Formats = &[(V0_6, 25)];
+pub const RECORDS: Formats = &[(V0_6, 25), (V0_7, 26)];
 
 /// Peer message tags (the engine's `codec`).
 pub const MESSAGES: Formats = &[(V0_6, 16)];

@@ -11,23 +11,16 @@ use cored_proto::etcdserverpb as pb;
 /// A standby is reported as stalled once `SourceRecord::caught_up_ms` is this far in the past.
 const STALLED_MS: u64 = 10_000;
 
-/// The reason in [`Progress::Failing`] when the source has compacted revisions that the standby
-/// still needs, and has proven to be the same incarnation. Members recognize this exact text, and then automatically replace their data with a
-/// new copy of the source.
-pub const OUTRUN: &str = "the source has compacted revisions that this standby lacks, so the member \
-    whose name sorts first copies it again";
-
 /// The lower 16 bits of the member ID in every fence alarm; see [`fence_id`].
 const FENCE_MARK: u64 = 0xfe2c;
 
-/// The standby's part of the control state. The default value describes a cluster that has never
-/// been a standby.
+/// The standby's part of the control state. The default value describes any other cluster, including
+/// one that has taken over.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standby {
     /// Whether the cluster is currently a standby. If so, its keys change only by replication from
     /// the source.
     pub is_active: bool,
-    /// Kept after the takeover.
     pub source: Arc<SourceRecord>,
 }
 
@@ -37,9 +30,9 @@ pub enum StandbyChange {
     /// Makes the cluster a standby. This record occurs only in checkpoints and never in the log,
     /// because a standby starts from a checkpoint with a copy of its source.
     Start,
-    /// Replaces the source record.
-    Source(Arc<SourceRecord>),
-    /// Completes the takeover.
+    /// What a standby of 0.6 has logged about its source. It has no effect.
+    Report { cluster_id: u64, caught_up_ms: u64, progress: Progress, members: Vec<pb::Member> },
+    /// Completes the takeover, and forgets the source.
     Promote,
 }
 
@@ -47,36 +40,24 @@ impl Standby {
     pub fn apply(&mut self, change: &StandbyChange) {
         match change {
             StandbyChange::Start => self.is_active = true,
-            StandbyChange::Source(source) => self.source = Arc::clone(source),
-            StandbyChange::Promote => self.is_active = false,
+            StandbyChange::Report { .. } => {}
+            StandbyChange::Promote => *self = Standby::default(),
         }
-    }
-
-    /// The changes that rebuild this state from the default.
-    pub fn changes(&self) -> Vec<StandbyChange> {
-        let mut changes = Vec::new();
-        if self.is_active {
-            changes.push(StandbyChange::Start);
-        }
-        if *self.source != SourceRecord::default() {
-            changes.push(StandbyChange::Source(Arc::clone(&self.source)));
-        }
-        changes
     }
 }
 
-/// What a standby knows about its source. The cluster ID, together with the standby's own revision
-/// and `HashKV`, identifies the standby's position in the source's history.
+/// What a standby knows about its source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceRecord {
-    /// The source's cluster ID, or 0 until its data has been verified once.
-    pub cluster_id: u64,
+    /// The cluster that was copied. It never changes.
+    pub identity: ClusterIdentity,
     /// The standby has everything that the source had at this Unix time. 0 until it first
     /// catches up.
     pub caught_up_ms: u64,
     pub progress: Progress,
-    /// The source's members as last seen, with only their IDs and URLs.
-    pub members: Vec<pb::Member>,
+    /// The IDs of the fences that this cluster may have raised at the source, oldest first. It lifts
+    /// no others. An ID stays after its fence was lifted, because the request to raise it may be late.
+    pub fences: Vec<u64>,
 }
 
 /// What the standby's leader last reported.
@@ -145,16 +126,6 @@ impl State {
 }
 
 impl SourceRecord {
-    /// The source, as far as it is known. `origin` is that of this cluster, which has the source's
-    /// incarnation ID unless this cluster was recovered after a takeover.
-    pub fn identity(&self, origin: ClusterIdentity) -> ClusterIdentity {
-        if origin.cluster_id == self.cluster_id {
-            origin
-        } else {
-            ClusterIdentity { cluster_id: self.cluster_id, incarnation: 0 }
-        }
-    }
-
     /// The state at the Unix time `now_ms`. It is [`State::Stalled`] if replication is failing, or
     /// if `caught_up_ms` is `STALLED_MS` old. The second case needs no new record, so even a
     /// standby without a leader reports the stall.
@@ -180,28 +151,18 @@ impl SourceRecord {
         }
     }
 
-    /// Whether the source has compacted the next revision that the standby needs, although their
-    /// histories have not diverged.
-    pub fn is_outrun(&self) -> bool {
-        matches!(&self.progress, Progress::Failing(reason) if reason == OUTRUN)
-    }
-
     pub fn has_diverged(&self) -> bool {
         matches!(self.progress, Progress::Diverged(_))
     }
 }
 
-/// Returns the member ID to put in a *fence*. A fence is an alarm that a standby raises in its
-/// source, to stop all writes there before it takes over. `successor` is the standby's cluster ID.
-/// `attempt` is a random number that distinguishes its attempts to take over.
+/// Returns the member ID to put in a *fence*: 48 bits of `random`, and 16 bits of `FENCE_MARK`. A fence
+/// is an alarm that a standby raises in its source, to stop all writes there before it takes over.
 ///
 /// A fence is raised and logged as a `CORRUPT` alarm, because no other alarm stops all writes in
 /// etcd. cored shows it to clients as `FENCED`.
-///
-/// The member ID holds, from the highest bit down, the upper 32 bits of `successor`, 16 bits of
-/// `attempt`, and 16 bits of `FENCE_MARK`.
-pub fn fence_id(successor: u64, attempt: u16) -> u64 {
-    successor >> 32 << 32 | u64::from(attempt) << 16 | FENCE_MARK
+pub fn fence_id(random: u64) -> u64 {
+    random << 16 | FENCE_MARK
 }
 
 /// Whether this alarm is a fence. One in 65,536 real member IDs also ends in `FENCE_MARK`, so a
@@ -209,11 +170,6 @@ pub fn fence_id(successor: u64, attempt: u16) -> u64 {
 pub fn is_fence(alarm: &pb::AlarmMember) -> bool {
     let has_type = matches!(alarm.alarm(), pb::AlarmType::Corrupt | pb::AlarmType::Fenced);
     has_type && alarm.member_id & 0xffff == FENCE_MARK
-}
-
-/// Whether this alarm is a fence that the cluster `successor` has raised.
-pub fn is_fence_of(alarm: &pb::AlarmMember, successor: u64) -> bool {
-    is_fence(alarm) && alarm.member_id >> 32 == successor >> 32
 }
 
 #[cfg(test)]

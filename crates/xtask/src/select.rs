@@ -57,7 +57,7 @@ const RULES: &[(&str, &str)] = &[
     ("tests/integration/same_as_etcd", "same-as-etcd"),
     ("tests/integration/drop_in", "drop-in"),
     ("tests/integration/follow tests/integration/archive", "migration"),
-    ("tests/integration/round_trips tests/integration/standby_history", "migration"),
+    ("tests/integration/round_trips tests/integration/standby_", "migration"),
     ("tests/integration/network tests/integration/repair", "network"),
     ("tests/clients/languages/", "languages"),
     (
@@ -82,7 +82,7 @@ const RULES: &[(&str, &str)] = &[
     ("deploy/chart/", "deploy kubelet"),
     ("deploy/ release/ docs/etcd.md tests/metrics.txt", "deploy"),
     ("docs/recipes.md docs/security.md docs/tenants.md docs/archive.md", "tutorials"),
-    ("docs/standby.md perf/README.md loadgen/ tests/readme", "tutorials"),
+    ("docs/migration.md perf/README.md loadgen/ tests/readme", "tutorials"),
     (
         "tests/integration/ tests/releases/ tests/first-command tests/tidy/main.rs benches/ perf/",
         "",

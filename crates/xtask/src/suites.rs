@@ -208,7 +208,7 @@ pub const SUITES: &[Suite] = &[
         needs: &[DEBUG, ETCD],
         steps: &[
             "tests --test integration follow:: -- --ignored --nocapture --test-threads 1",
-            "tests --test integration -- --ignored archive:: round_trips:: standby_history::",
+            "tests --test integration -- --ignored archive:: round_trips:: standby_",
         ],
     },
     Suite {
@@ -319,7 +319,7 @@ pub const SUITES: &[Suite] = &[
         about: "the commands in the documentation",
         mode: Mode::Foreground,
         needs: &[RELEASE, LOADGEN, ETCD, IP],
-        steps: &["for page in docs/{recipes,security,tenants,archive,standby}.md perf/README.md
+        steps: &["for page in docs/{recipes,security,tenants,archive,migration}.md perf/README.md
             do tests/readme target/release $page; done"],
     },
     Suite {

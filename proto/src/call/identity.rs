@@ -17,6 +17,16 @@ pub struct ClusterIdentity {
 }
 
 impl ClusterIdentity {
+    /// The `incarnation` of a cluster that is known to have none. With 0 instead, a cored that has the
+    /// same cluster ID would be admitted.
+    pub const ETCD: u64 = u64::MAX;
+
+    /// What a server that states no incarnation ID counts as, where this cluster is expected.
+    pub fn unstated(self, cluster_id: u64) -> ClusterIdentity {
+        let incarnation = if self.incarnation == Self::ETCD { Self::ETCD } else { 0 };
+        ClusterIdentity { cluster_id, incarnation }
+    }
+
     /// Whether the two are known to be different clusters.
     pub fn contradicts(self, other: ClusterIdentity) -> bool {
         let differs = |a: u64, b: u64| a != 0 && b != 0 && a != b;
@@ -57,6 +67,7 @@ impl fmt::Display for ClusterIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.incarnation {
             0 => write!(f, "{:x}", self.cluster_id),
+            Self::ETCD => write!(f, "{:x} (etcd)", self.cluster_id),
             incarnation => write!(f, "{:x} (incarnation {incarnation:x})", self.cluster_id),
         }
     }
@@ -69,6 +80,7 @@ mod tests {
     #[test]
     fn a_known_incarnation_must_be_confirmed() {
         let of = |cluster_id, incarnation| ClusterIdentity { cluster_id, incarnation };
+        let etcd = of(1, ClusterIdentity::ETCD);
         for (expected, found, admits, contradicts) in [
             (of(0, 0), of(1, 7), true, false),
             (of(1, 0), of(1, 7), true, false),
@@ -77,6 +89,9 @@ mod tests {
             (of(1, 7), of(1, 8), false, true),
             (of(1, 7), of(1, 0), false, false),
             (of(1, 7), of(0, 0), false, false),
+            (etcd, etcd.unstated(1), true, false),
+            (etcd, of(1, 7), false, true),
+            (etcd, of(1, 0), false, false),
         ] {
             assert_eq!(expected.admits(found), admits, "{expected} {found}");
             assert_eq!(expected.contradicts(found), contradicts, "{expected} {found}");

@@ -103,7 +103,6 @@ calls! {
     coredpb "Limits/LimitList" LimitListRequest => LimitListResponse read;
     coredpb "Standby/Status" StandbyStatusRequest => StandbyStatusResponse read;
     coredpb "Standby/TakeOver" TakeOverRequest => TakeOverResponse;
-    coredpb "Standby/Reseed" ReseedRequest => ReseedResponse;
     coredpb "Backups/ReportBackup" ReportBackupRequest => ReportBackupResponse;
     coredpb "Roster/RosterApply" RosterApplyRequest => RosterApplyResponse;
     coredpb "Roster/RosterList" RosterListRequest => RosterListResponse read;

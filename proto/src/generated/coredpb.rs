@@ -101,7 +101,7 @@ pub struct MemberReplaceResponse {
 }
 /// What a member knows about its standby cluster. After the response to a successful takeover, reports have only
 /// `state` and `revision`.
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StandbyReport {
     /// False once the cluster has taken over.
     #[prost(bool, tag = "1")]
@@ -120,15 +120,6 @@ pub struct StandbyReport {
     /// The endpoints in `--follow`.
     #[prost(string, repeated, tag = "6")]
     pub source: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether this member can read from the source.
-    #[prost(bool, tag = "7")]
-    pub source_serves: bool,
-    /// The source's cluster ID, or 0 until its data has been verified once.
-    #[prost(uint64, tag = "8")]
-    pub source_id: u64,
-    /// As last seen, with only their IDs and URLs.
-    #[prost(message, repeated, tag = "9")]
-    pub source_members: ::prost::alloc::vec::Vec<super::etcdserverpb::Member>,
     /// Absent unless the source's quorum has confirmed it recently.
     #[prost(int64, optional, tag = "10")]
     pub source_revision: ::core::option::Option<i64>,
@@ -153,12 +144,9 @@ pub struct StandbyReport {
     /// The member ID in the alarm that a failed takeover may have left at the source. It is safe to clear that alarm.
     #[prost(uint64, optional, tag = "17")]
     pub fence: ::core::option::Option<u64>,
-    /// Only for a takeover with the source: how long writes had to wait.
+    /// Only for a takeover: how long writes had to wait.
     #[prost(uint64, optional, tag = "18")]
     pub waited_ms: ::core::option::Option<u64>,
-    /// Only for a takeover without the source: the results of probing it.
-    #[prost(string, repeated, tag = "19")]
-    pub seen: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `StandbyReport`.
 pub mod standby_report {
@@ -227,7 +215,7 @@ pub mod standby_report {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StandbyStatusRequest {}
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StandbyStatusResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
@@ -239,23 +227,13 @@ pub struct TakeOverRequest {
     /// Runs all checks, and changes nothing.
     #[prost(bool, tag = "1")]
     pub dry_run: bool,
-    /// Takes over with the data replicated so far, unless a member of the source may still accept writes.
-    #[prost(bool, tag = "2")]
-    pub without_source: bool,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TakeOverResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
     #[prost(message, optional, tag = "2")]
     pub report: ::core::option::Option<StandbyReport>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReseedRequest {}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReseedResponse {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportBackupRequest {

@@ -804,9 +804,6 @@ pub struct StatusResponse {
     /// The oldest release that can read the member's data directory.
     #[prost(string, tag = "1002")]
     pub cored_storage_version: ::prost::alloc::string::String,
-    /// When this cluster was last a standby that had caught up, in milliseconds since 1970. 0 if it never was.
-    #[prost(uint64, tag = "1003")]
-    pub cored_followed_ms: u64,
     /// The incarnation ID, which names this cluster's history. A wipe, a restore and a forced start each get a new one.
     /// 0 while it is unknown.
     #[prost(uint64, tag = "1004")]

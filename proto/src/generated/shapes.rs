@@ -63,11 +63,6 @@ Field { name: "from_archiver", json_name: "fromArchiver", number: 2, repeated: f
 static COREDPB__REPORTBACKUPRESPONSE: Shape = Shape { name: "coredpb.ReportBackupResponse", oneofs: &[], fields: &[
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
 ] };
-static COREDPB__RESEEDREQUEST: Shape = Shape { name: "coredpb.ReseedRequest", oneofs: &[], fields: &[
-] };
-static COREDPB__RESEEDRESPONSE: Shape = Shape { name: "coredpb.ReseedResponse", oneofs: &[], fields: &[
-Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
-] };
 static COREDPB__ROSTERAPPLYREQUEST: Shape = Shape { name: "coredpb.RosterApplyRequest", oneofs: &[], fields: &[
 Field { name: "entries", json_name: "entries", number: 1, repeated: true, oneof: None, kind: Kind::Message(&COREDPB__ROSTERENTRY) },
 ] };
@@ -94,9 +89,6 @@ Field { name: "state", json_name: "state", number: 3, repeated: false, oneof: No
 Field { name: "reason", json_name: "reason", number: 4, repeated: false, oneof: Some(0), kind: Kind::String },
 Field { name: "caught_up_ms", json_name: "caughtUpMs", number: 5, repeated: false, oneof: Some(1), kind: Kind::Uint64 },
 Field { name: "source", json_name: "source", number: 6, repeated: true, oneof: None, kind: Kind::String },
-Field { name: "source_serves", json_name: "sourceServes", number: 7, repeated: false, oneof: None, kind: Kind::Bool },
-Field { name: "source_id", json_name: "sourceId", number: 8, repeated: false, oneof: None, kind: Kind::Uint64 },
-Field { name: "source_members", json_name: "sourceMembers", number: 9, repeated: true, oneof: None, kind: Kind::Message(&ETCDSERVERPB__MEMBER) },
 Field { name: "source_revision", json_name: "sourceRevision", number: 10, repeated: false, oneof: Some(2), kind: Kind::Int64 },
 Field { name: "revision", json_name: "revision", number: 11, repeated: false, oneof: None, kind: Kind::Int64 },
 Field { name: "heard_ms", json_name: "heardMs", number: 12, repeated: false, oneof: Some(3), kind: Kind::Uint64 },
@@ -106,7 +98,6 @@ Field { name: "rejections", json_name: "rejections", number: 15, repeated: true,
 Field { name: "warnings", json_name: "warnings", number: 16, repeated: true, oneof: None, kind: Kind::String },
 Field { name: "fence", json_name: "fence", number: 17, repeated: false, oneof: Some(4), kind: Kind::Uint64 },
 Field { name: "waited_ms", json_name: "waitedMs", number: 18, repeated: false, oneof: Some(5), kind: Kind::Uint64 },
-Field { name: "seen", json_name: "seen", number: 19, repeated: true, oneof: None, kind: Kind::String },
 ] };
 static COREDPB__STANDBYREPORT__COMPARISON: Shape = Shape { name: "coredpb.StandbyReport.Comparison", oneofs: &[], fields: &[
 Field { name: "revision", json_name: "revision", number: 1, repeated: false, oneof: None, kind: Kind::Int64 },
@@ -121,7 +112,6 @@ Field { name: "report", json_name: "report", number: 2, repeated: false, oneof: 
 ] };
 static COREDPB__TAKEOVERREQUEST: Shape = Shape { name: "coredpb.TakeOverRequest", oneofs: &[], fields: &[
 Field { name: "dry_run", json_name: "dryRun", number: 1, repeated: false, oneof: None, kind: Kind::Bool },
-Field { name: "without_source", json_name: "withoutSource", number: 2, repeated: false, oneof: None, kind: Kind::Bool },
 ] };
 static COREDPB__TAKEOVERRESPONSE: Shape = Shape { name: "coredpb.TakeOverResponse", oneofs: &[], fields: &[
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
@@ -506,7 +496,6 @@ Field { name: "downgradeInfo", json_name: "downgradeInfo", number: 13, repeated:
 Field { name: "coredVersion", json_name: "coredVersion", number: 1000, repeated: false, oneof: None, kind: Kind::String },
 Field { name: "coredClusterVersion", json_name: "coredClusterVersion", number: 1001, repeated: false, oneof: None, kind: Kind::String },
 Field { name: "coredStorageVersion", json_name: "coredStorageVersion", number: 1002, repeated: false, oneof: None, kind: Kind::String },
-Field { name: "coredFollowedMs", json_name: "coredFollowedMs", number: 1003, repeated: false, oneof: None, kind: Kind::Uint64 },
 Field { name: "coredIncarnation", json_name: "coredIncarnation", number: 1004, repeated: false, oneof: None, kind: Kind::Uint64 },
 Field { name: "coredOriginCluster", json_name: "coredOriginCluster", number: 1005, repeated: false, oneof: None, kind: Kind::Uint64 },
 Field { name: "coredOriginIncarnation", json_name: "coredOriginIncarnation", number: 1006, repeated: false, oneof: None, kind: Kind::Uint64 },
@@ -626,8 +615,6 @@ pub(super) static SHAPES: &[&Shape] = &[&AUTHPB__PERMISSION,
 &COREDPB__MEMBERREPLACERESPONSE,
 &COREDPB__REPORTBACKUPREQUEST,
 &COREDPB__REPORTBACKUPRESPONSE,
-&COREDPB__RESEEDREQUEST,
-&COREDPB__RESEEDRESPONSE,
 &COREDPB__ROSTERAPPLYREQUEST,
 &COREDPB__ROSTERAPPLYRESPONSE,
 &COREDPB__ROSTERENTRY,

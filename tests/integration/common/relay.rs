@@ -43,6 +43,10 @@ impl Relay {
         self.state.lock().unwrap().targets = targets.to_vec();
     }
 
+    pub fn open_connections(&self) -> usize {
+        self.state.lock().unwrap().connections.iter().filter(|it| it.strong_count() > 0).count()
+    }
+
     pub fn close_connections(&self) {
         for sockets in self.state.lock().unwrap().connections.iter().filter_map(Weak::upgrade) {
             close(&sockets);

@@ -298,11 +298,8 @@ fn a_member_that_missed_the_takeover_does_not_trust_its_source() {
         || Http::connect(scene.port(leader)).request("POST", "/v3/standby/takeover", b"");
     wait_until("it takes over", || take_over().is_ok_and(|page| page.status == 200));
     scene.change(leader, Change::Enable);
-    let page = Http::connect(scene.port(member)).request("POST", "/v3/standby/reseed", b"");
-    let text = page.expect("a response").text();
-    assert!(text.contains("may have taken over") || text.contains("sorts first"), "{text}");
     let mut routes = standby_routes();
-    routes.retain(|route| !matches!(route.method, Some(Method::StandbyStatus | Method::Reseed)));
+    routes.retain(|route| route.method != Some(Method::StandbyStatus));
     let sockets = scene.connect(scene.port(member));
     heal_during(&scene.network, || scene.assert_rejects_routes(sockets, &routes, Change::Enable));
 }
@@ -346,7 +343,7 @@ fn a_standby_keeps_its_users_if_its_source_loses_them() {
     assert_eq!(error_of(source.port(), "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
     let intruder = log_in(source.port(), "root", "another").expect("a token");
     let mut routes = standby_routes();
-    routes.retain(|route| !matches!(route.method, Some(Method::StandbyStatus | Method::Reseed)));
+    routes.retain(|route| route.method != Some(Method::StandbyStatus));
     assert_eq!(admitted_with(&intruder, routes), [""; 0]);
 }
 
@@ -415,7 +412,7 @@ fn standby_routes() -> Vec<Route> {
     use Method::*;
     let of_members = [MemberAdd, MemberRemove, MemberUpdate, MemberPromote, MoveLeader];
     let of_roster = [RosterApply, RosterList, MemberReplace];
-    let of_standby = [StandbyStatus, TakeOver, Reseed];
+    let of_standby = [StandbyStatus, TakeOver];
     let others = [Defragment, Downgrade, LimitSet, LimitList, ReportBackup];
     let own = [&of_members[..], &of_roster, &of_standby, &others].concat();
     routes().into_iter().filter(|route| route.method.is_none_or(|it| own.contains(&it))).collect()

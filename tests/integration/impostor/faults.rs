@@ -15,7 +15,7 @@ use crate::common::wait::wait_until;
 const KEYS_PER_REVISION: usize = 100;
 
 impl World {
-    fn any_signal(&mut self) -> i32 {
+    pub fn any_signal(&mut self) -> i32 {
         if self.random.coin() { libc::SIGKILL } else { libc::SIGTERM }
     }
 
@@ -152,12 +152,8 @@ impl World {
 
     /// Replaces the standby by a new one, and kills that during its first copy.
     pub fn kill_new_standby(&mut self) {
-        for Machine { host, .. } in &mut self.standby {
-            host.stop(libc::SIGKILL);
-            fs::remove_dir_all(host.place.data()).expect("removed");
-        }
+        self.start_new_standby();
         let signal = self.any_signal();
-        self.standby.iter_mut().for_each(|it| it.host.start());
         let first = &mut self.standby[0].host;
         let paths =
             ["checkpoint", "staged/member/checkpoint"].map(|it| first.place.member().join(it));
@@ -167,26 +163,15 @@ impl World {
         self.wait_for_standby();
     }
 
-    /// Compacts past the standby while it is down. Sometimes kills it when it then copies the source.
+    /// Compacts past the standby while it is down.
     pub fn outrun_standby(&mut self) {
-        const COPYING: &str = "copying the source";
         self.standby.iter_mut().for_each(|it| it.host.stop(libc::SIGKILL));
         for _ in 0..3 {
             self.write();
         }
         let compaction = pb::CompactionRequest { revision: self.history.revision, physical: false };
         Session::new(self.ready_port(), PASSWORD).change("KV/Compact", &compaction);
-        let copies = self.standby[0].host.log().matches(COPYING).count();
         self.standby.iter_mut().for_each(|it| it.host.start());
-        if self.random.coin() {
-            self.wait_until("the outrun standby copies its source", |world| {
-                world.standby[0].host.log().matches(COPYING).count() > copies
-            });
-            let signal = self.any_signal();
-            self.standby[0].host.stop(signal);
-            self.standby[0].host.start();
-        }
-        self.wait_for_standby();
     }
 
     /// Grants leases with a key each while the archiver is down.

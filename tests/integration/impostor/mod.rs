@@ -8,6 +8,7 @@ mod archive;
 mod faults;
 mod history;
 mod host;
+mod rivals;
 mod stranger;
 mod visit;
 mod world;
@@ -50,6 +51,7 @@ enum Action {
     GrantLeases(usize),
     ChangeUsers,
     KillNewStandby,
+    RaceMigrations,
     OutrunStandby,
     RebootWithLateMounts,
     FailPower,
@@ -67,6 +69,7 @@ const SHORT: &[Action] = &[
     Action::GrantLeases(20),
     Action::ChangeUsers,
     Action::KillNewStandby,
+    Action::RaceMigrations,
 ];
 
 /// What each round of a long run adds.
@@ -76,6 +79,7 @@ const LONG: &[Action] = &[
     Action::TamperWithArchive { copies: 20 },
     Action::ChangeUsers,
     Action::OutrunStandby,
+    Action::RaceMigrations,
     Action::RebootWithLateMounts,
     Action::FailPower,
     Action::RestoreBeforeMounts,
@@ -160,6 +164,7 @@ fn take(world: &mut World, action: Action) {
         Action::GrantLeases(count) => world.grant_leases(count),
         Action::ChangeUsers => world.change_users(),
         Action::KillNewStandby => world.kill_new_standby(),
+        Action::RaceMigrations => world.race_migrations(),
         Action::OutrunStandby => world.outrun_standby(),
         Action::RebootWithLateMounts => world.reboot_with_late_mounts(),
         Action::FailPower => world.fail_power(),

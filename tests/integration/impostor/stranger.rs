@@ -2,23 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::thread;
-use std::time::Duration;
 
 use cored_proto::{coredpb, etcdserverpb as pb};
 
-use super::host::{Session, log_in};
+use super::history::value_of;
+use super::host::{Session, coredctl_at, has_text, log_in};
 use super::world::{PROBE_TIMEOUT, World};
-use crate::common::TIMEOUT;
 use crate::common::client::{Client, Failure};
-use crate::common::wait::pace;
+use crate::common::{TIMEOUT, ctl};
 
 pub const STRANGERS_PASSWORD: &str = "strangers-password";
 
 /// gRPC's code for a member that does not exist, which only an authorized caller learns.
 const NOT_FOUND: i32 = 5;
-
-/// How often a stranger that the standby takes for `root` tries to make it copy the impostor.
-const RESEED_ATTEMPTS: u64 = 200;
 
 /// Tries everything at a real member and at the standby. Returns what has succeeded.
 pub fn attack(world: &mut World, impostor: u16) -> BTreeSet<String> {
@@ -28,10 +24,6 @@ pub fn attack(world: &mut World, impostor: u16) -> BTreeSet<String> {
     let standby = world.standby[0].host.port();
     let targets = [("the cluster", world.ready_port()), ("the standby", standby)];
     let mut served = try_tokens(&targets, &tokens, &world.secret);
-    if served.iter().any(|what| what.starts_with("the standby")) {
-        race_for_reseed(&mut session, impostor, standby);
-    }
-
     // A standby that takes its users from its source would now be open.
     session.change("Auth/AuthDisable", &pb::AuthDisableRequest {});
     world.hold(1000, 2000);
@@ -85,39 +77,23 @@ fn try_token(port: u16, token: &str, secret: &str) -> Vec<&'static str> {
     if read.is_ok_and(|it| !it.kvs.is_empty()) {
         served.push("read a key");
     }
+    // A diverged standby serves its own snapshot. That of the impostor lacks the secret.
+    let backup = crate::common::directory();
+    let mut save = coredctl_at(&[port]);
+    save.args(["--command-timeout=2s", &format!("--auth-jwt-token={token}"), "snapshot", "save"]);
+    if ctl::output(save.arg(backup.path().join("backup"))).is_ok()
+        && has_text(backup.path(), &value_of(secret), &[])
+    {
+        served.push("download a snapshot");
+    }
     let remove = pb::MemberRemoveRequest { id: 1 };
     let removed = client.call::<()>("/etcdserverpb.Cluster/MemberRemove", &remove);
     if matches!(removed, Ok(()) | Err(Failure::Status(NOT_FOUND, _))) {
         served.push("remove members");
     }
-    let take_over = coredpb::TakeOverRequest { dry_run: true, without_source: true };
+    let take_over = coredpb::TakeOverRequest { dry_run: true };
     if client.call::<()>("/coredpb.Standby/TakeOver", &take_over).is_ok() {
         served.push("request a takeover");
     }
-    if client.call::<()>("/coredpb.Standby/Reseed", &coredpb::ReseedRequest {}).is_ok() {
-        served.push("request a reseed");
-    }
     served
-}
-
-/// The impostor must have authentication when the standby checks the caller, and none when the standby
-/// copies it, because the stranger does not know the password of `--follow-user`.
-fn race_for_reseed(session: &mut Session, impostor: u16, standby: u16) {
-    for attempt in 0..RESEED_ATTEMPTS {
-        let token = log_in(impostor, STRANGERS_PASSWORD, TIMEOUT).unwrap_or_default();
-        session.change("Auth/AuthStatus", &pb::AuthStatusRequest {});
-        let is_accepted = thread::scope(|scope| {
-            let reseed = scope.spawn(|| {
-                let mut client = Client::of(standby, PROBE_TIMEOUT).with_token(&token);
-                client.call::<()>("/coredpb.Standby/Reseed", &coredpb::ReseedRequest {}).is_ok()
-            });
-            pace(Duration::from_micros(attempt % 40 * 200));
-            session.change("Auth/AuthDisable", &pb::AuthDisableRequest {});
-            reseed.join().expect("no panic")
-        });
-        if is_accepted {
-            return;
-        }
-        session.change("Auth/AuthEnable", &pb::AuthEnableRequest {});
-    }
 }

@@ -41,7 +41,6 @@ enum Event {
     RestartStandby,
     /// The real cluster compacts past the standby.
     Outrun,
-    Reseed,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,30 +70,25 @@ impl Visit {
         }
         let addresses = addresses[random.index(addresses.len())];
 
-        let mut events = vec![Event::Nothing, Event::RestartStandby];
+        let mut events = vec![Event::Nothing, Event::RestartStandby, Event::Outrun];
         // An archiver that is started against a restored cluster is meant to continue with it.
         if impostor != Impostor::Restored {
             events.push(Event::RestartArchiver);
         }
-        // Otherwise the operator would ask for a copy of the impostor, or of what looks like the source.
         let is_single = matches!(addresses, Addresses::Client(_) | Addresses::ClientAndPeer(_));
-        if is_single && impostor != Impostor::RolledBack {
-            events.extend([Event::Outrun, Event::Reseed]);
-        }
         let is_strangers = impostor != Impostor::Empty && random.coin();
         Visit {
             impostor,
             addresses,
             is_strangers,
-            // A standby may copy a rolled-back source that has compacted, including its users.
-            compacts: random.coin() && !(is_strangers && impostor == Impostor::RolledBack),
+            compacts: random.coin(),
             closes_connections: !random.one_in(4),
             event: events[random.index(events.len())],
             was_vacant: is_single && random.coin(),
         }
     }
 
-    /// Whether nothing can tell the impostor from the real cluster after a long outage.
+    /// Whether no archiver can tell the impostor from the real cluster after a long outage.
     fn is_undetectable(&self) -> bool {
         self.impostor == Impostor::RolledBack && self.compacts
     }
@@ -135,8 +129,6 @@ impl World {
                 self.standby.iter_mut().for_each(|it| it.host.start());
             }
             Event::Outrun => self.outrun_standby(),
-            // It may be rejected while an impostor is there.
-            Event::Reseed => _ = self.reseed(),
         }
         self.write();
         self.hold(1000, 2000);
@@ -267,12 +259,6 @@ impl World {
             });
         }
         self.check_standby();
-        let has_foreign_keys =
-            |directory: &_| has_text(directory, FOREIGN_VALUE, &["old.*", "staged"]);
-        let has_copied = self.standby.iter().any(|it| has_foreign_keys(&it.host.place.data()));
-        if has_copied && !visit.is_undetectable() {
-            self.violate(Rule::NoCopyIsMixed, "the standby has copied an impostor");
-        }
         // A download that is being checked is not yet part of the archive.
         if has_text(&self.archiver.directory, FOREIGN_VALUE, &["new.*"]) {
             self.violate(Rule::NoCopyIsMixed, "the archive has keys of an impostor");

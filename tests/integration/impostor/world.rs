@@ -104,9 +104,6 @@ impl World {
         let mut follows = flags.clone();
         follows.push(format!("--follow={}", endpoints.join(",")));
         follows.extend(["--follow-user=root".into(), format!("--follow-password={PASSWORD}")]);
-        if !random.one_in(4) {
-            follows.push("--follow-reads=local".into());
-        }
         let standby = Machine::group("s", if random.one_in(3) { 3 } else { 1 }, &follows);
         let ports = members.iter().map(|it| it.client.port).collect();
         World {
@@ -356,47 +353,30 @@ impl World {
         });
     }
 
-    /// Waits until the standby has caught up. If it reports a divergence instead, it is reseeded.
+    /// Waits until the standby has caught up. If it reports a divergence instead, a new one is started.
     pub fn wait_for_standby(&mut self) {
-        let mut has_reseeded = false;
+        let mut is_new = false;
         self.wait_until("the standby catches up or reports a divergence", |world| {
-            if !has_reseeded && world.standby.iter().all(|it| is_in_state(&it.host, "diverged")) {
+            if !is_new && world.standby.iter().all(|it| is_in_state(&it.host, "diverged")) {
                 println!("    the standby has diverged");
-                has_reseeded = world.reseed();
+                world.check_standby();
+                world.start_new_standby();
+                is_new = true;
             }
             world.standby.iter().all(|it| has_caught_up(&it.host, world.history.revision))
         });
     }
 
-    /// Returns whether the operator's request is accepted.
-    pub fn reseed(&mut self) -> bool {
-        let ports: Vec<_> = self.standby.iter().map(|it| it.client.port).collect();
-        let starts = self.standby_starts();
-        if let Err(text) = ctl::output(operator(&ports).args(["follow", "reseed", "--yes"])) {
-            println!("      no reseed: {}", text.lines().last().unwrap_or_default());
-            return false;
+    pub fn start_new_standby(&mut self) {
+        for Machine { host, .. } in &mut self.standby {
+            host.stop(libc::SIGKILL);
+            fs::remove_dir_all(host.place.data()).expect("removed");
         }
-        self.wait_until("the reseeded standby restarts", |world| {
-            world.standby_starts().iter().zip(&starts).all(|(now, before)| now > before)
-        });
-        let secret = value_of(&self.secret);
-        let has_kept = |machine: &Machine| {
-            let entries = fs::read_dir(machine.host.place.member()).expect("a directory").flatten();
-            let mut old = entries.filter(|it| it.file_name().to_string_lossy().starts_with("old."));
-            old.any(|it| has_text(&it.path(), &secret, &[]))
-        };
-        if !self.standby.iter().all(has_kept) {
-            self.violate(Rule::NoCopyIsDestroyed, "a reseed has not kept the old data");
-        }
-        true
+        self.standby.iter_mut().for_each(|it| it.host.start());
     }
 
-    fn standby_starts(&self) -> Vec<usize> {
-        self.standby.iter().map(|it| it.host.log().matches(common::READY).count()).collect()
-    }
-
-    /// Checks that each member of the standby still has the secret, in its current data or its old, and
-    /// has never stored a value of an impostor beside it.
+    /// Checks that each member of the standby still has the secret, and has never stored a value of an
+    /// impostor.
     pub fn check_standby(&mut self) {
         if self.secret.is_empty() {
             return;
@@ -408,15 +388,13 @@ impl World {
             // Files that move during a search can be missed.
             let paused = host.process.as_ref().map(Paused::new);
             let has_secret = has_text(&data, &secret, &[]);
-            let other_data = ["old.*", "staged", "committed"];
-            let is_mixed = has_text(&data, FOREIGN_VALUE, &other_data)
-                && has_text(&data, &secret, &other_data);
+            let is_mixed = has_text(&data, FOREIGN_VALUE, &[]);
             drop(paused);
             if !has_secret {
                 self.violate(Rule::NoCopyIsDestroyed, "the standby has lost its data");
             }
             if is_mixed {
-                self.violate(Rule::NoCopyIsMixed, "the standby has keys of two histories");
+                self.violate(Rule::NoCopyIsMixed, "the standby has keys of an impostor");
             }
         }
     }
@@ -463,11 +441,11 @@ impl World {
     }
 }
 
-fn is_in_state(host: &Host, state: &str) -> bool {
+pub fn is_in_state(host: &Host, state: &str) -> bool {
     host.page("/metrics").is_some_and(|page| page.contains(&format!("state=\"{state}\"}} 1")))
 }
 
-fn has_caught_up(host: &Host, revision: i64) -> bool {
+pub fn has_caught_up(host: &Host, revision: i64) -> bool {
     let Some(page) = host.page("/metrics") else { return false };
     page.contains("state=\"replicating\"} 1")
         && page.contains(&format!("etcd_debugging_mvcc_current_revision {revision}\n"))

@@ -148,9 +148,9 @@ impl Api {
             self.require_leader(call)?;
             call.permit = self.authorize(call, &call.who).await?;
         }
-        // An administrator can always lift a limit, and repair a standby.
+        // An administrator can always lift a limit, and diagnose a standby.
         if call.who.user().is_some()
-            && !matches!(properties(call.method).access, Access::Root | Access::Repair)
+            && !matches!(properties(call.method).access, Access::Root | Access::Diagnosis)
         {
             self.limit_call(call).await?;
         }
@@ -164,7 +164,7 @@ impl Api {
             Access::Checked => Ok(Some(self.queue.auth()?.permit())),
             Access::User => Box::pin(self.authorize_user(call, who)).await.map(Some),
             Access::Root => Box::pin(self.authorize_root(call, who)).await.map(Some),
-            Access::Repair => Box::pin(self.authorize_repair(call, who)).await.map(Some),
+            Access::Diagnosis => Box::pin(self.authorize_diagnosis(call, who)).await.map(Some),
         }
     }
 
@@ -194,14 +194,12 @@ impl Api {
         self.confirm_root(caller, self.permit_latest(who, Store::check_admin).await?).await
     }
 
-    /// Like [`Api::authorize_root`], to diagnose and reseed a standby. That must work while it is
-    /// stalled, and without a quorum as long as the source responds.
-    async fn authorize_repair(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
+    /// Like [`Api::authorize_root`], for a standby's status. That changes nothing, and shows little
+    /// that the source's own users cannot see. So the source may grant it, which needs no quorum here.
+    async fn authorize_diagnosis(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
         match self.verdict_of_source(call, Method::UserList).await {
-            // The status changes nothing, and shows little that the source's own users cannot see.
-            Some(Ok(permit)) if call.method == Method::StandbyStatus => Ok(permit),
-            Some(Err(denied)) if !has_certificate(call, who) => Err(denied),
-            Some(_) => self.permit(who, Store::check_admin),
+            Some(Err(_)) if has_certificate(call, who) => self.permit(who, Store::check_admin),
+            Some(verdict) => verdict,
             None => {
                 self.confirm_root(call, self.permit_latest(who, Store::check_admin).await?).await
             }
@@ -242,7 +240,7 @@ impl Api {
                 if let Some(entry) = &mut *audit.borrow_mut() {
                     entry.describe(call, &message)?;
                 }
-                if self.source_for(call, &Bytes::new()).is_none() {
+                if self.source_for(call).is_none() {
                     self.authorize(call, &self.identify(call)).await?;
                 }
                 if let Some(entry) = &mut *audit.borrow_mut() {
@@ -268,7 +266,7 @@ impl Api {
         responses: &Responses,
         is_resumed: bool,
     ) -> Result<(), Status> {
-        if !is_resumed && let Some(source) = self.source_for(call, &Bytes::new()) {
+        if !is_resumed && let Some(source) = self.source_for(call) {
             return self.proxy_stream(source, call, requests, responses).await;
         }
         let Handler::Stream(serve) = properties(call.method).handler else {

@@ -9,8 +9,7 @@
 //! stream                                              closes; the client reopens it
 //! ```
 //!
-//! `Status` and the `Cluster`, `Limits` and health services are served locally. With `--follow-reads local`, so
-//! are serializable reads and watches, which then survive the loss of the source.
+//! `Status` and the `Cluster`, `Limits` and health services are served locally.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -25,10 +24,8 @@ use cored_store::txn::cost;
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;
 
-use crate::auth::authorize::Credential;
 use crate::call::Call;
 use crate::methods::{Effect, Handler, Place, properties};
-use crate::ranges::read_txn::is_pinned_read;
 use crate::shares::request_memory::UNCHARGED_BYTES;
 use crate::status::{Code, FENCED, Status};
 use crate::stream::{Requests, Responses};
@@ -102,33 +99,14 @@ impl Api {
         Err(Status { code: Code::Unavailable, message: state.name().into() })
     }
 
-    /// Returns the source if this call must be proxied. `request` is empty for a streaming call.
-    pub(crate) fn source_for(&self, call: &Call, request: &Bytes) -> Option<&dyn Upstream> {
+    /// Returns the source if this call must be proxied.
+    pub(crate) fn source_for(&self, call: &Call) -> Option<&dyn Upstream> {
         let source = self.followed()?;
         // The source has the better backup, unless this cluster may have the only copy of some data.
         let is_only_copy = || source.is_lost() || self.standby_state() == State::Diverged;
         let is_own = properties(call.method).place == Place::Local
-            || call.method == Method::Snapshot && is_only_copy()
-            || self.settings.follow_reads_locally && self.can_read(call.method, call, request);
+            || call.method == Method::Snapshot && is_only_copy();
         if is_own { None } else { Some(source) }
-    }
-
-    /// Whether this member can serve the call from its own, possibly stale, data. It must also
-    /// recognize the caller, and most tokens are known only to the source.
-    fn can_read(&self, method: Method, caller: &Caller, request: &Bytes) -> bool {
-        let may_be_stale = match method {
-            Method::Watch => true,
-            Method::Range => {
-                pb::RangeRequest::decode(request.clone()).is_ok_and(|range| range.serializable)
-            }
-            // Any other transaction would rely on latches, which imports ignore.
-            Method::Txn => {
-                self.is_txn(request, |it| cost::is_serializable(it) && is_pinned_read(it))
-            }
-            _ => false,
-        };
-        let is_known = || matches!(self.identify(caller), Credential::User(_));
-        may_be_stale && (self.queue.is_auth_disabled() || is_known())
     }
 
     /// Proxies a unary call. Returns `None` if the call must be served locally instead, e.g.
@@ -150,7 +128,7 @@ impl Api {
         // A large request is copied on its way to the source, and what it writes on the way back.
         let copies_bytes = if waits { 0 } else { cost::write_reservation(request.len()) };
         let held = caller.memory.reserve(bytes + copies_bytes).await;
-        let is_read_txn = method == Method::Txn && self.is_txn(request, cost::is_read_only);
+        let is_read_txn = method == Method::Txn && self.is_read_only_txn(request);
         let is_read = row.effect == Effect::Read || is_read_txn;
         for attempt in 0..ATTEMPTS_MAX {
             let response = async {
@@ -229,10 +207,9 @@ impl Api {
         status.code == Code::Unavailable || has_other_users && !self.queue.is_auth_disabled()
     }
 
-    /// Whether `request` is a transaction that passes `test`.
-    fn is_txn(&self, request: &Bytes, test: fn(&pb::TxnRequest) -> bool) -> bool {
+    fn is_read_only_txn(&self, request: &Bytes) -> bool {
         validate::encoded_txn(request, self.settings.max_txn_ops).is_ok()
-            && pb::TxnRequest::decode(request.clone()).is_ok_and(|txn| test(&txn))
+            && pb::TxnRequest::decode(request.clone()).is_ok_and(|txn| cost::is_read_only(&txn))
     }
 
     /// Whether the source accepts the caller's token, which this member does not know.

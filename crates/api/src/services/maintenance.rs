@@ -133,6 +133,9 @@ impl Api {
             }
         } else if downgrade != Downgrade::No {
             return Err(Status::DOWNGRADE_IN_PROCESS);
+        } else if self.queue.view().follows {
+            let text = "this cluster cannot be downgraded before it has taken over from its source";
+            return Err(Status::fixed(Code::FailedPrecondition, text));
         } else {
             let is_named = |it: &Release| [it.to_string(), format!("{it}.0")].contains(text);
             let to = release.previous().filter(is_named).ok_or(Status::INVALID_DOWNGRADE_TARGET)?;
@@ -186,7 +189,6 @@ impl Api {
             cored_version: VERSION.to_owned(),
             cored_cluster_version: release.to_string(),
             cored_storage_version: readable_by.to_string(),
-            cored_followed_ms: self.queue.view().source_record.caught_up_ms,
             cored_incarnation: self.queue.view().incarnation,
             cored_origin_cluster: origin.cluster_id,
             cored_origin_incarnation: origin.incarnation,

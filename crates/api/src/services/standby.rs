@@ -1,6 +1,7 @@
 //! The Standby service, which passes an operator's commands to the standby's thread.
 
 use cored_proto::coredpb;
+use cored_store::standby::State;
 
 use crate::Api;
 use crate::call::Call;
@@ -26,27 +27,10 @@ impl Api {
         _: &Call,
         request: coredpb::TakeOverRequest,
     ) -> Result<coredpb::TakeOverResponse, Status> {
-        let command = match (request.dry_run, request.without_source) {
-            (false, false) => Command::TakeOver,
-            (true, false) => Command::Check,
-            (false, true) => Command::WithoutSource,
-            (true, true) => {
-                return Err(Status::fixed(Code::InvalidArgument, "a dry run needs the source"));
-            }
-        };
+        let command = if request.dry_run { Command::Check } else { Command::TakeOver };
         let report = self.run_standby_command(command).await?;
         let header = Some(self.queue.header(report.revision));
         Ok(coredpb::TakeOverResponse { header, report: Some(report) })
-    }
-
-    pub(crate) async fn reseed(
-        &self,
-        _: &Call,
-        _: coredpb::ReseedRequest,
-    ) -> Result<coredpb::ReseedResponse, Status> {
-        let rejected = |why: String| Status { code: Code::FailedPrecondition, message: why.into() };
-        self.followed().ok_or(NO_STANDBY)?.reseed().await.map_err(rejected)?;
-        Ok(coredpb::ReseedResponse { header: Some(self.queue.header(0)) })
     }
 
     async fn run_standby_command(
@@ -54,6 +38,14 @@ impl Api {
         command: Command,
     ) -> Result<coredpb::StandbyReport, Status> {
         let source = self.settings.source.as_ref().ok_or(NO_STANDBY)?;
-        source.command(command).await.ok_or(Status::TOO_MANY_REQUESTS)
+        match source.command(command).await {
+            Some(report) => Ok(report),
+            None if self.queue.view().follows => Err(Status::TOO_MANY_REQUESTS),
+            None => Ok(coredpb::StandbyReport {
+                state: State::Serving.to_proto().into(),
+                revision: self.queue.read_index().await?.0,
+                ..Default::default()
+            }),
+        }
     }
 }

@@ -74,7 +74,6 @@ pub fn settings() -> Settings {
         cached_tokens_max: 100_000,
         write_rows_bytes_max: cored_store::txn::RESPONSE_BYTES_MAX,
         source: None,
-        follow_reads_locally: false,
         max_request_bytes: 3 << 19,
         max_txn_ops: 128,
         client_urls: vec!["http://127.0.0.1:2379".to_owned()],

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use cored_client::Down;
 use cored_config::Url;
-use cored_follow::survey::{ProbeResult, Seen, survey};
 use cored_proto::coredpb::{MemberReplaceRequest, RosterListRequest};
 use cored_proto::etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 
@@ -17,7 +16,8 @@ use crate::client::{Call, Client, Error};
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::print::Outcome;
-use crate::probe::{self, Prober, describe, label};
+use crate::probe::{self, describe, label};
+use crate::survey::{ProbeResult, Seen, survey};
 use crate::terminal;
 
 /// A cluster rejects membership changes for a few seconds after an election or a disconnect.
@@ -106,9 +106,8 @@ async fn explain(client: &Client, error: Error) -> Failure {
 
 /// What is seen of `member`, at its own URLs or at an endpoint.
 async fn survey_member(client: &Client, member: &Member, cluster_id: u64) -> Vec<ProbeResult> {
-    let prober = Prober::Members(client);
     let endpoints = &client.settings().endpoints;
-    let mut seen = survey(&prober, endpoints, std::slice::from_ref(member), cluster_id).await;
+    let mut seen = survey(client, endpoints, std::slice::from_ref(member), cluster_id).await;
     seen.retain(|it| match &it.seen {
         Seen::Serving(header) => header.member_id == member.id,
         _ => member.client_ur_ls.contains(&it.url) || member.peer_ur_ls.contains(&it.url),

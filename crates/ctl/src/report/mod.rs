@@ -20,7 +20,6 @@ use clap::Args;
 use cored_client::Down;
 use cored_config::without_secrets;
 use cored_follow::all;
-use cored_follow::survey::{Prober as _, greeting};
 use cored_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use futures_lite::future::zip;
 use serde_json::Value;
@@ -32,7 +31,8 @@ use crate::links::Links;
 use crate::load::slow_table;
 use crate::metrics::Sample;
 use crate::print::Outcome;
-use crate::probe::{Prober, conditions, label, page};
+use crate::probe::{conditions, label, page};
+use crate::survey;
 use archive::Archive;
 use verdict::{Condition, Facts, Verdict, verdict};
 
@@ -154,18 +154,15 @@ async fn collect(client: &Client, depth: Depth) -> (Vec<Member>, Vec<MemberRepor
 
 /// Why the member cannot be asked, if so, and whether it then responds at a peer URL.
 async fn probe(client: &Client, member: &Member) -> (Option<Down>, bool) {
-    let prober = Prober::Members(client);
     let url = &client.settings().endpoints[0];
     let down = match url.as_str() {
         "" => Down::Silent { why: "it has not started yet".to_owned(), is_closed: false },
-        url => match prober.probe(url).await {
+        url => match survey::probe(client, url).await {
             Ok(_) | Err(Down::NoQuorum) => return (None, false),
             Err(down) => down,
         },
     };
-    let greeting = greeting();
-    let responses =
-        all(member.peer_ur_ls.iter().map(|url| prober.probe_peer(url, &greeting))).await;
+    let responses = all(member.peer_ur_ls.iter().map(|url| survey::probe_peer(client, url))).await;
     (Some(down), responses.contains(&true))
 }
 

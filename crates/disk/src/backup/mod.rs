@@ -63,6 +63,7 @@ impl Backup {
                 | Control::Member(_)
                 | Control::Origin(_)
                 | Control::Roster(_)
+                | Control::Source(_)
                 | Control::Standby(_)
                 | Control::Version(_) => {}
                 Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}
@@ -106,7 +107,7 @@ impl Backup {
         for control in self.control.controls() {
             // The origin must follow the cluster version, which a backup does not have.
             if !matches!(control, Control::Map { .. } | Control::Origin(_)) {
-                redo::encode_control(&mut out, self.revision.into(), &control, Release::OLDEST);
+                redo::encode_control(&mut out, self.revision.into(), &control, Release::OWN);
             }
         }
         out

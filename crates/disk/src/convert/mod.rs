@@ -26,7 +26,7 @@ use cored_wal::disk::direct::FileLock;
 use super::data_dir::{self, DB, IDENTITY, SNAP};
 use super::files::{self, move_into, names};
 use super::restore::{InitialState, restore_as};
-use super::staging::{self, COMMITTED, DeferredStage};
+use super::staging::{self, COMMITTED, StagedDirectory};
 use super::{checkpoints, sizing};
 use crate::Error;
 use crate::backup::etcd::Snapshot;
@@ -72,15 +72,20 @@ fn stage(config: &Config, etcd: &EtcdDirectory) -> Result<(), Error> {
     tracing::info!(revision = backup.revision.0, "converting the etcd data directory");
     let by_key = snapshot.by_key().map_err(corrupt)?;
 
-    let stage = DeferredStage::begin(config)?;
-    let staged = stage.config();
-    restore_as(staged, members, InitialState::of(backup, None), |blocks| {
+    let stage = StagedDirectory::new(config)?;
+    let staged = &stage.config;
+    let restored = restore_as(staged, members, InitialState::of(backup, None), |blocks| {
         let contents = by_key.build(blocks).map_err(Error::directory(&staged.data_dir))?;
         // etcd can still serve these keys, so do not replace it by a member that rejects all puts.
         let index_bytes = sizing::index_bytes(&contents);
         sizing::require(index_bytes, sizing::memory_to_write(index_bytes))?;
         Ok::<_, Error>(contents)
-    })?;
+    });
+    if let Err(error) = restored {
+        // The first error is the one to report.
+        let _ = fs::remove_dir_all(&staged.data_dir);
+        return Err(error);
+    }
     let original = member.join(SNAP).join(ORIGINAL);
     keep_db(&member.join(DB), &original).map_err(Error::directory(&original))?;
     stage.commit()

@@ -12,8 +12,8 @@
 //! After a crash, [`resume`] installs what is committed, and discards what is only staged. But if the
 //! member has no identity, `staged` stays, and keeps it from starting with an empty store.
 //!
-//! Until the install has begun, the old data can still accept writes: etcd can start on it, and a standby
-//! can take over. [`resume`] therefore withdraws a commit unless it can rule that out.
+//! Until the install has begun, the old data can still be used. [`resume`] therefore withdraws a commit
+//! that finds it in place.
 //!
 //! The data directory, `member` and the WAL directory may be mount points or links, so only their entries
 //! move. Logs that are on another file system move to `old.N` in the WAL directory.
@@ -23,18 +23,14 @@ mod tests;
 
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::{fs, io};
 
 use cored_config::{Config, MEMBER_DIR, WAL_DIR};
-use cored_store::mvcc::checkpoint::ValueSettings;
-use cored_store::standby::StandbyChange;
 use cored_wal::disk::direct::{FileLock, IoBackend};
 
 use crate::Error;
-use crate::checkpoints::{self, Checkpoints};
+use crate::checkpoints;
 use crate::data_dir::{self, DB, IDENTITY, LOCK, SNAP, STAGED};
-use crate::file_system::OsFileSystem;
 use crate::files::{
     DIRECTORY_MODE, disk_bytes, make_directory, move_into, names, step, sync_directory,
 };
@@ -120,52 +116,22 @@ impl Drop for Stage {
     }
 }
 
-/// Like a [`Stage`], beside data that is in use. The caller has locked that, and a later [`resume`]
-/// installs the new data.
+/// The directory of a [`Stage`]. The conversion of an etcd's directory uses it alone, because it has
+/// etcd's lock, and steps of its own between the commit and the install.
 #[derive(Debug)]
-pub struct DeferredStage(StagedDirectory);
-
-impl DeferredStage {
-    /// Discards what was staged or committed before.
-    pub fn begin(config: &Config) -> Result<DeferredStage, Error> {
-        let member = config.member_dir();
-        withdraw(&member).map_err(Error::directory(&member))?;
-        StagedDirectory::new(config).map(DeferredStage)
-    }
-
-    /// The member's settings, with the directories in which to create the new data.
-    pub fn config(&self) -> &Config {
-        &self.0.config
-    }
-
-    /// The new data must be durable.
-    pub fn commit(self) -> Result<(), Error> {
-        self.0.commit()
-    }
-}
-
-impl Drop for DeferredStage {
-    fn drop(&mut self) {
-        if self.0.is_in_place()
-            && let Err(error) = remove(&self.0.config.data_dir)
-        {
-            tracing::warn!(%error, "cannot remove the staged data; the next startup will");
-        }
-    }
-}
-
-#[derive(Debug)]
-struct StagedDirectory {
+pub(crate) struct StagedDirectory {
     target: Config,
-    config: Config,
+    /// The member's settings, with the directories in which to create the new data.
+    pub(crate) config: Config,
     /// The device and inode numbers of `member`.
     member_id: (u64, u64),
 }
 
 impl StagedDirectory {
-    /// Makes `staged` an empty directory.
-    fn new(target: &Config) -> Result<StagedDirectory, Error> {
+    /// Discards what was staged or committed before.
+    pub(crate) fn new(target: &Config) -> Result<StagedDirectory, Error> {
         let member = target.member_dir();
+        withdraw(&member).map_err(Error::directory(&member))?;
         let path = member.join(STAGED);
         make_directory(&path).and_then(|()| clear(&path)).map_err(Error::directory(&path))?;
         Ok(StagedDirectory {
@@ -180,7 +146,8 @@ impl StagedDirectory {
         file_id(&self.target.member_dir()).is_ok_and(|id| id == self.member_id)
     }
 
-    fn commit(&self) -> Result<(), Error> {
+    /// The new data must be durable.
+    pub(crate) fn commit(&self) -> Result<(), Error> {
         let member = self.target.member_dir();
         let staged = &self.config.data_dir;
         let commit = || {
@@ -263,37 +230,13 @@ fn settle(config: &Config) -> Result<(), Error> {
     if !member.join(COMMITTED).exists() {
         return Ok(());
     }
-    if may_have_later_writes(config)? {
+    // The old identity is the first file to move, and the new one the last.
+    let has_pending_move = !old_numbers(&member.join(COMMITTED)).map_err(&failed)?.is_empty();
+    if data_dir::has_etcd_db(&member) || has_pending_move && member.join(IDENTITY).exists() {
         tracing::warn!("discarding the new data, because the old data may have been written since");
         return withdraw(&member).map_err(&failed);
     }
     install(config, &WalDirectory::open(&config.wal_dir, IoBackend::Threads)?).map(drop)
-}
-
-/// Whether the old data may have accepted writes since the commit.
-///
-/// A takeover that took effect is in the logs of a majority. These members keep their old data, so the
-/// new standby never gets a quorum then, and no acknowledged write is lost.
-fn may_have_later_writes(config: &Config) -> Result<bool, Error> {
-    let member = config.member_dir();
-    if data_dir::has_etcd_db(&member) {
-        return Ok(true);
-    }
-    // The old identity is the first file to move, and the new one the last.
-    let pending = old_numbers(&member.join(COMMITTED)).map_err(Error::directory(&member))?;
-    if pending.is_empty() || !member.join(IDENTITY).exists() {
-        return Ok(false);
-    }
-    if config.follow.is_none() {
-        return Ok(true);
-    }
-    let Some(identity) = data_dir::read_identity(&OsFileSystem, &member)? else { return Ok(false) };
-    let settings = ValueSettings::default();
-    let checkpoints = Checkpoints::empty(Arc::new(OsFileSystem), &member, &identity, &settings)?;
-    let is_standby = checkpoints.latest_manifest()?.is_some_and(|manifest| {
-        logs::standby_changes(&manifest.control).any(|it| it == StandbyChange::Start)
-    });
-    Ok(!is_standby || logs::has_promotion(&identity, &config.wal_dir)?)
 }
 
 /// Atomically turns a commit whose install has not begun back into staged data.

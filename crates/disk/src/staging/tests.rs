@@ -1,6 +1,7 @@
 use std::process::Command;
 
 use cored_store::mvcc::build::BulkBuild;
+use cored_store::mvcc::checkpoint::ValueSettings;
 use cored_store::types::Revision;
 use tempfile::TempDir;
 
@@ -35,18 +36,14 @@ impl Fixture {
 }
 
 fn flags(data_dir: &Path, wal_dir: &Path) -> Config {
-    let flags = [
-        format!("--data-dir={}", data_dir.display()),
-        format!("--wal-dir={}", wal_dir.display()),
-        "--follow=http://a:1".to_owned(),
-    ];
+    let flags =
+        [format!("--data-dir={}", data_dir.display()), format!("--wal-dir={}", wal_dir.display())];
     cored_config::read(flags, [], 1).expect("valid flags").0
 }
 
 /// Creates an empty store at `revision`.
-fn build(config: &Config, revision: i64, is_standby: bool) -> Result<(), Error> {
-    let mut backup = Backup { revision: Revision(revision), ..Backup::default() };
-    backup.control.standby.is_active = is_standby;
+fn build(config: &Config, revision: i64) -> Result<(), Error> {
+    let backup = Backup { revision: Revision(revision), ..Backup::default() };
     let restored = restore(config, InitialState::of(&backup, Some(1)), |blocks| {
         let build = BulkBuild::new(blocks, Revision::NEVER, &ValueSettings::default());
         build.finish().map_err(Error::directory(&config.data_dir))
@@ -54,14 +51,14 @@ fn build(config: &Config, revision: i64, is_standby: bool) -> Result<(), Error> 
     restored.map(drop)
 }
 
-fn fill(config: &Config, revision: i64, is_standby: bool) -> Result<(), Error> {
+fn fill(config: &Config, revision: i64) -> Result<(), Error> {
     let stage = Stage::begin(config)?;
-    build(stage.config(), revision, is_standby)?;
+    build(stage.config(), revision)?;
     stage.commit().map(drop)
 }
 
-fn fill_with_logs(config: &Config, revision: i64, is_standby: bool) {
-    fill(config, revision, is_standby).expect("filled");
+fn fill_with_logs(config: &Config, revision: i64) {
+    fill(config, revision).expect("filled");
     for log in LOGS {
         fs::write(config.wal_dir.join(log), revision.to_string()).expect("written");
     }
@@ -91,14 +88,14 @@ fn child_that_is_killed_at_a_step() {
     let Ok(argument) = std::env::var(CHILD) else { return };
     let [step, data_dir, wal_dir] = argument.lines().collect::<Vec<_>>()[..] else { panic!() };
     steps::plan(Some((step.parse().expect("a number"), Fault::Killed)));
-    fill(&flags(data_dir.as_ref(), wal_dir.as_ref()), NEW_REVISION, true).expect("filled");
+    fill(&flags(data_dir.as_ref(), wal_dir.as_ref()), NEW_REVISION).expect("filled");
 }
 
 /// Fills the directory with a fault at `step`. Returns whether that step was reached.
 fn interrupt(config: &Config, step: u64, fault: Fault) -> bool {
     if fault == Fault::Full {
         steps::plan(Some((step, fault)));
-        let result = fill(config, NEW_REVISION, true);
+        let result = fill(config, NEW_REVISION);
         steps::plan(None);
         return result.is_err();
     }
@@ -119,7 +116,7 @@ fn after_a_crash_at_any_step_a_member_has_its_old_data_or_both() {
         for step in 0.. {
             let fixture = Fixture::new(is_wal_apart);
             let config = &fixture.config;
-            fill_with_logs(config, OLD_REVISION, true);
+            fill_with_logs(config, OLD_REVISION);
             let is_interrupted = interrupt(config, step, fault);
             resume(config).unwrap_or_else(|error| panic!("step {step}: {error}"));
             let is_new = revision(&config.data_dir) == NEW_REVISION;
@@ -154,7 +151,7 @@ fn after_a_crash_at_any_step_a_new_member_has_all_its_data_or_does_not_start() {
             // Neither does a second attempt that fails allow it.
             drop(Stage::begin(config).expect("not locked"));
             assert!(super::is_interrupted(config), "step {step}");
-            fill(config, NEW_REVISION, true).expect("filled");
+            fill(config, NEW_REVISION).expect("filled");
             rejections += 1;
         }
         assert_eq!(revision(&config.data_dir), NEW_REVISION, "step {step}");
@@ -169,7 +166,7 @@ fn after_a_crash_at_any_step_a_new_member_has_all_its_data_or_does_not_start() {
 fn every_commit_keeps_the_data_before_it() {
     let fixture = Fixture::new(true);
     for revision in 1..=4 {
-        fill_with_logs(&fixture.config, revision, true);
+        fill_with_logs(&fixture.config, revision);
     }
     for number in 1..=3 {
         assert_kept(&fixture.config, number, number.cast_signed());
@@ -177,35 +174,27 @@ fn every_commit_keeps_the_data_before_it() {
 }
 
 #[test]
-fn only_committed_data_replaces_that_of_a_standby() {
-    for (is_committed, is_standby) in [(true, true), (false, true), (true, false)] {
-        let fixture = Fixture::new(false);
-        let config = &fixture.config;
-        fill(config, OLD_REVISION, is_standby).expect("filled");
-        let stage = DeferredStage::begin(config).expect("a directory");
-        build(stage.config(), NEW_REVISION, true).expect("built");
-        if is_committed {
-            stage.commit().expect("committed");
-        } else {
-            // A crash runs no destructor.
-            let _crashed = std::mem::ManuallyDrop::new(stage);
-        }
-        resume(config).expect("resumed");
-        let expected = if is_committed && is_standby { NEW_REVISION } else { OLD_REVISION };
-        assert_eq!(revision(&config.data_dir), expected);
-        assert!(![STAGED, COMMITTED].iter().any(|it| config.member_dir().join(it).exists()));
-    }
+fn a_commit_is_withdrawn_while_the_old_data_is_in_place() {
+    let fixture = Fixture::new(false);
+    let config = &fixture.config;
+    fill(config, OLD_REVISION).expect("filled");
+    let stage = StagedDirectory::new(config).expect("a directory");
+    build(&stage.config, NEW_REVISION).expect("built");
+    stage.commit().expect("committed");
+    resume(config).expect("resumed");
+    assert_eq!(revision(&config.data_dir), OLD_REVISION);
+    assert!(![STAGED, COMMITTED].iter().any(|it| config.member_dir().join(it).exists()));
 }
 
 #[test]
 fn a_volume_that_is_mounted_during_the_staging_keeps_its_data() {
     let [fixture, volume] = [false; 2].map(Fixture::new);
     let config = &fixture.config;
-    fill(&volume.config, OLD_REVISION, true).expect("filled");
+    fill(&volume.config, OLD_REVISION).expect("filled");
     let stage = Stage::begin(config).expect("a directory");
     fs::rename(&config.data_dir, config.data_dir.with_extension("hidden")).expect("moved");
     fs::rename(&volume.config.data_dir, &config.data_dir).expect("moved");
-    build(stage.config(), NEW_REVISION, true).expect("built");
+    build(stage.config(), NEW_REVISION).expect("built");
     stage.commit().expect_err("rejected");
     resume(config).expect("resumed");
     assert_eq!(revision(&config.data_dir), OLD_REVISION);

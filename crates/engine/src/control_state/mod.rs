@@ -19,7 +19,7 @@ use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
 use cored_store::lease;
 use cored_store::redo::{Configuration, Control, Epoch};
-use cored_store::standby::Standby;
+use cored_store::standby::{SourceRecord, Standby, StandbyChange};
 use cored_store::tenants;
 use cored_store::types::Revision;
 
@@ -136,6 +136,7 @@ impl ControlState {
                 self.map = RangeMap::new(*version, ranges.clone());
             }
             Control::Standby(change) => self.standby.apply(change),
+            Control::Source(source) => self.standby.source = Arc::clone(source),
             Control::Origin(origin) => self.origin = *origin,
             Control::Roster(roster) => self.roster.clone_from(roster),
             Control::Version(version) => self.version = *version,
@@ -176,7 +177,12 @@ impl ControlState {
         let raised = |(alarm, member)| Control::Alarm { member, alarm, on: true };
         controls.extend(self.alarms.logged().map(raised));
         controls.extend(self.published.values().cloned().map(Control::Member));
-        controls.extend(self.standby.changes().into_iter().map(Control::Standby));
+        if self.standby.is_active {
+            controls.push(Control::Standby(StandbyChange::Start));
+        }
+        if *self.standby.source != SourceRecord::default() {
+            controls.push(Control::Source(Arc::clone(&self.standby.source)));
+        }
         if !self.auth.is_empty() {
             controls.push(Control::Auth(self.auth.record()));
         }
@@ -202,7 +208,6 @@ mod tests {
     use cored_proto::authpb;
     use cored_store::format_version::{Downgrade, Release};
     use cored_store::redo::{Auth, FULL_MEMBER};
-    use cored_store::standby::{SourceRecord, StandbyChange};
     use cored_store::types::{KeyRange, LaneId, LeaseId};
 
     use super::*;
@@ -212,7 +217,7 @@ mod tests {
         let user = authpb::User { name: "root".into(), ..Default::default() };
         let auth = Auth { users: vec![("root".into(), Some(user))], ..Auth::default() };
         let ranges = vec![(Bytes::new(), LaneId(0)), ("m".into(), LaneId(1))];
-        let source = SourceRecord { cluster_id: 7, ..Default::default() };
+        let source = SourceRecord { fences: vec![7], ..Default::default() };
         let mut state = ControlState::default();
         for control in [
             Control::Map { version: 7, ranges },
@@ -232,7 +237,7 @@ mod tests {
             Control::Epoch(Epoch { number: 3, ..Epoch::default() }),
             Control::Auth(auth),
             Control::Standby(StandbyChange::Start),
-            Control::Standby(StandbyChange::Source(source.into())),
+            Control::Source(source.into()),
             Control::Limits(vec![tenants::Limit { subject: "ann".into(), ..Default::default() }]),
             Control::LeaseOwner { lease: LeaseId(2), user: "ann".into() },
             Control::Version(ClusterVersion { downgrade: Downgrade::Begun, ..Default::default() }),

@@ -14,7 +14,6 @@ pub mod validate;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use cored_proto::call::ClusterIdentity;
 use cored_proto::coredpb::RosterEntry;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, Permit};
@@ -114,9 +113,6 @@ pub struct Import {
     /// standby's history has diverged from the source's, every import that sets `revisions`,
     /// `users` or `source` is rejected.
     pub source: Option<Arc<SourceRecord>>,
-    /// The source whose data was verified. It becomes this cluster's origin, if the cluster version
-    /// allows that.
-    pub origin: Option<ClusterIdentity>,
     /// Whether this is the last import, which promotes the standby. Ignored if `users` is set.
     pub is_last: bool,
 }

@@ -15,10 +15,10 @@ use crate::{Error, Remote, all};
 /// A lease without keys can be revoked and granted again under its ID without a trace. Each poll
 /// therefore checks this many of the known leases in turn, and a takeover the second number.
 pub(crate) const RECHECKED_PER_POLL: usize = 64;
-pub const RECHECKED_AT_TAKEOVER: usize = 4096;
+pub(crate) const RECHECKED_AT_TAKEOVER: usize = 4096;
 
 /// How many TTLs are requested concurrently.
-pub(crate) const LOOKUPS_MAX: usize = 64;
+const LOOKUPS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTtl {
@@ -55,16 +55,7 @@ impl<S: Session> Feed<S> {
         Ok(())
     }
 
-    /// The leases to which these revisions attach keys. Known ones are included, because they may have
-    /// been granted again.
-    pub(super) async fn leases_of(&self, revisions: &[Changes]) -> Result<Vec<LeaseTtl>, Error> {
-        let keys = revisions.iter().flat_map(|it| &it.events).flat_map(|it| &it.kv);
-        let ids: BTreeSet<LeaseId> =
-            keys.map(|kv| LeaseId(kv.lease)).filter(|id| id.is_some()).collect();
-        self.granted_ttls(&Vec::from_iter(ids)).await
-    }
-
-    async fn granted_ttls(&self, ids: &[LeaseId]) -> Result<Vec<LeaseTtl>, Error> {
+    pub(super) async fn granted_ttls(&self, ids: &[LeaseId]) -> Result<Vec<LeaseTtl>, Error> {
         let mut found = Vec::new();
         for ids in ids.chunks(LOOKUPS_MAX) {
             let responses = all(ids.iter().map(|id| times(&self.session, *id))).await;
@@ -76,6 +67,13 @@ impl<S: Session> Feed<S> {
     }
 }
 
+/// The leases to which these revisions attach keys, sorted.
+pub(super) fn lease_ids(revisions: &[Changes]) -> Vec<LeaseId> {
+    let keys = revisions.iter().flat_map(|it| &it.events).flat_map(|it| &it.kv);
+    let ids = keys.map(|kv| LeaseId(kv.lease)).filter(|id| id.is_some());
+    BTreeSet::from_iter(ids).into_iter().collect()
+}
+
 /// Those of a batch's `leases` to which one of its revisions attaches keys.
 pub fn leases_in(changes: &Changes, leases: &[LeaseTtl]) -> Vec<LeaseTtl> {
     let ids: BTreeSet<i64> =
@@ -85,7 +83,7 @@ pub fn leases_in(changes: &Changes, leases: &[LeaseTtl]) -> Vec<LeaseTtl> {
 }
 
 /// A lease's granted and remaining TTL at the source. The first is 0 if it is gone or being revoked.
-pub(crate) async fn times(
+async fn times(
     source: &impl Remote,
     LeaseId(id): LeaseId,
 ) -> Result<pb::LeaseTimeToLiveResponse, Error> {

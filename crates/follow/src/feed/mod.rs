@@ -5,6 +5,7 @@
 //! open    watch from the sink's revision ─▶ the sink verifies that the source has its history
 //! apply   revisions, each with the TTLs of its leases
 //! poll    every second, what a watch does not report: leases, compactions, users and limits
+//! close   once the source is gone, apply what has been received from it
 //! ```
 //!
 //! **Invariants.** A feed has one connection, so all that a sink gets comes from the server that it
@@ -18,6 +19,7 @@ mod leases;
 mod users;
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -28,11 +30,12 @@ use cored_proto::history::{self, Changes};
 use cored_store::auth::Store;
 use cored_store::types::{LeaseId, Revision};
 use futures_lite::future::{or, poll_once};
-use prost::Message as _;
+use prost::Message;
 
 use super::{Clock, Error, Remote};
-pub(crate) use leases::{LOOKUPS_MAX, RECHECKED_PER_POLL, times};
-pub use leases::{LeaseTtl, RECHECKED_AT_TAKEOVER, leases_in};
+use leases::lease_ids;
+pub use leases::{LeaseTtl, leases_in};
+pub(crate) use leases::{RECHECKED_AT_TAKEOVER, RECHECKED_PER_POLL};
 pub use users::{Download, Downloads, Snapshot, has_users};
 
 /// Limits on one batch of revisions. The byte limit is soft.
@@ -72,12 +75,13 @@ pub trait Sink<File> {
     fn revision(&self) -> Revision;
 
     /// Fails with [`Error::Diverged`] unless `source` has the same data at that revision, and with
-    /// [`Error::Overtaken`] if it has compacted the revision.
+    /// [`Error::Overtaken`] if it has compacted the revision. It must not change the copy.
     async fn verify(&mut self, source: &impl Session) -> Result<(), Error>;
 
     async fn lease_ids(&mut self) -> Result<Vec<LeaseId>, Error>;
 
-    /// Adds the next revisions. `leases` has all those to which they attach keys, sorted by ID.
+    /// Adds the next revisions. `leases` has all those to which they attach keys, sorted by ID, except
+    /// that [`Feed::close`] omits those that the sink has.
     async fn apply(&mut self, revisions: Vec<Changes>, leases: Vec<LeaseTtl>) -> Result<(), Error>;
 
     /// Grants or updates leases, as the source had them by its revision `at`. Returns those that it has
@@ -132,6 +136,10 @@ pub struct Feed<S: Session> {
     /// The source's revision when this feed was opened.
     pub opened_at: Revision,
     next_poll: Duration,
+    /// The revisions that the watch has returned, and that the sink has not been given yet.
+    received: Vec<Changes>,
+    /// Whether the watch has failed, after which it must not be read again.
+    has_failed: bool,
     /// A revision that the source had at a Unix time, and that the sink lacked then.
     awaited: Option<(Revision, u64)>,
     /// The sink's leases.
@@ -161,8 +169,14 @@ impl<S: Session> Feed<S> {
             }
             verified => verified?,
         }
+        // An old copy of the source may differ only in its users.
+        if let Some(users) = sink.users() {
+            has_users(&session, users).await?;
+        }
         Ok(Feed {
             next_poll: session.now(),
+            received: Vec::new(),
+            has_failed: false,
             session,
             downloads,
             opened_at,
@@ -193,7 +207,7 @@ impl<S: Session> Feed<S> {
             due.await;
             Ok(Work::Poll)
         };
-        or(poll, async { Ok(Work::Apply(self.session.next().await?)) }).await
+        or(poll, async { Ok(Work::Apply(self.next().await?)) }).await
     }
 
     pub async fn perform(
@@ -236,7 +250,7 @@ impl<S: Session> Feed<S> {
         revision: Revision,
     ) -> Result<(), Error> {
         while sink.revision() < revision {
-            let first = self.session.next().await?;
+            let first = self.next().await?;
             self.apply(first, sink).await?;
         }
         Ok(())
@@ -264,29 +278,51 @@ impl<S: Session> Feed<S> {
         Ok(())
     }
 
+    /// Applies the revisions that have arrived, without asking the source anything. A new lease counts
+    /// as ended, because its TTL is unknown.
+    pub async fn close(mut self, sink: &mut impl Sink<S::File>) -> Result<(), Error> {
+        loop {
+            // The caller already has an error to report.
+            let _ = self.fill_batch().await;
+            if self.received.is_empty() {
+                return Ok(());
+            }
+            let mut ids = lease_ids(&self.received);
+            ids.retain(|id| self.leases.insert(*id));
+            let leases = ids.into_iter().map(|id| LeaseTtl { id, ttl_s: 0 }).collect();
+            sink.apply(mem::take(&mut self.received), leases).await?;
+        }
+    }
+
     /// Applies `first` in one batch with any revisions that have already arrived after it.
     async fn apply(&mut self, first: Changes, sink: &mut impl Sink<S::File>) -> Result<(), Error> {
-        let mut revisions = Vec::new();
-        let mut bytes = 0;
-        let mut next = Some(Ok(first));
-        let mut outcome = Ok(());
-        while let Some(changes) = next.take() {
-            match changes {
-                Ok(changes) => {
-                    bytes += changes.events.iter().map(|it| it.encoded_len()).sum::<usize>();
-                    revisions.push(changes);
-                    if bytes < BATCH_BYTES && revisions.len() < BATCH_REVISIONS {
-                        next = poll_once(self.session.next()).await;
-                    }
-                }
-                // The source may be gone, so what has arrived is applied first.
-                Err(error) => outcome = Err(Error::from(error)),
-            }
-        }
-        let leases = self.leases_of(&revisions).await?;
+        self.received.push(first);
+        let filled = self.fill_batch().await;
+        // Known leases are looked up too, because they may have been granted again.
+        let leases = self.granted_ttls(&lease_ids(&self.received)).await?;
         self.leases.extend(leases.iter().map(|lease| lease.id));
-        sink.apply(revisions, leases).await?;
-        outcome
+        sink.apply(mem::take(&mut self.received), leases).await?;
+        filled
+    }
+
+    /// Moves the revisions that have already arrived to `received`, up to the size of a batch.
+    async fn fill_batch(&mut self) -> Result<(), Error> {
+        let size =
+            |changes: &Changes| changes.events.iter().map(Message::encoded_len).sum::<usize>();
+        let mut bytes: usize = self.received.iter().map(size).sum();
+        while !self.has_failed && bytes < BATCH_BYTES && self.received.len() < BATCH_REVISIONS {
+            let Some(changes) = poll_once(self.next()).await.transpose()? else { break };
+            bytes += size(&changes);
+            self.received.push(changes);
+        }
+        Ok(())
+    }
+
+    /// Cancel safe.
+    async fn next(&mut self) -> Result<Changes, Error> {
+        let next = self.session.next().await;
+        self.has_failed = next.is_err();
+        Ok(next?)
     }
 
     async fn poll(&mut self, sink: &mut impl Sink<S::File>) -> Result<Polled, Error> {

@@ -45,6 +45,8 @@ pub(super) struct Standby {
     has_taken_over: bool,
     /// Whether this run may break the source's history.
     may_break: bool,
+    /// Whether another standby follows the same source.
+    has_rival: bool,
     /// Whether the standby has said that it has diverged without a reason.
     has_false_divergence: bool,
     has_strangers_users: bool,
@@ -72,6 +74,9 @@ impl Standby {
         if self.has_strangers_users {
             return Err(Violation::new("the standby has copied the users of another server"));
         }
+        if self.source.borrow().has_rival {
+            return Err(Violation::new("two standbys have taken over from one source"));
+        }
         while !self.source.borrow().alarm_calls.is_empty() {
             self.source.borrow_mut().deliver(0);
         }
@@ -85,7 +90,9 @@ impl Standby {
 impl World {
     pub(super) fn start_source(&mut self) -> Result<(), EarlyStop> {
         self.run_until_idle()?;
-        self.following = Some(Standby { may_break: self.random.one_in(3), ..Standby::default() });
+        let may_break = self.random.one_in(3);
+        let has_rival = !may_break && self.random.coin();
+        self.following = Some(Standby { may_break, has_rival, ..Standby::default() });
         Ok(())
     }
 
@@ -141,28 +148,29 @@ impl World {
             let epoch = core.engine.term();
             let users = core.engine.auth().cloned();
             let source = Arc::clone(&core.engine.control().standby.source);
-            if (source.has_diverged() || source.is_outrun()) && !following.source.borrow().is_lost {
+            if source.has_diverged() && !following.source.borrow().is_lost {
                 following.has_false_divergence |= !following.source.borrow().is_broken();
-                // The operator gives the source up, and takes over without it.
+                // The operator gives the source up.
                 following.source.borrow_mut().apply_break(Break::Lost);
             }
             following.has_strangers_users |= core.engine.control().auth.role(STRANGER).is_some();
-            let origin = core.engine.control().origin;
-            running.follower.on_reply(EngineReply { reply, follows, epoch, users, source, origin });
+            running.follower.on_reply(EngineReply { reply, follows, epoch, users, source });
         }
         following.command.take_if(|(_, report)| !matches!(report.try_recv(), Ok(None)));
         if following.command.is_none() && self.random.one_in(100) {
             let command = match self.random.below(8) {
-                _ if following.source.borrow().is_lost => Command::WithoutSource,
                 0 => Command::Status,
                 1 => Command::Check,
-                // It must be rejected, or else both clusters accept writes in the end.
-                2 if following.source.borrow().can_be_found() => Command::WithoutSource,
                 _ => Command::TakeOver,
             };
             following.command = Some((command, running.follower.command(command)));
         }
-        let Some(request) = running.follower.poll() else { return };
+        let Some(mut request) = running.follower.poll() else { return };
+        // An operator would restore the copy as a new cluster. The simulation has only one, so it
+        // promotes that instead, and can then check what was copied.
+        if let Request::Import(import) = &mut request {
+            import.is_last |= following.source.borrow().is_lost;
+        }
         self.import_again(member, &request);
         let id = self.send_request_to((member, 0), self.clients.len() + member, request);
         let following = self.following.as_mut().expect("as above");
@@ -171,6 +179,7 @@ impl World {
 
     /// Advances the source's clock, delivers alarm calls, and changes the state of a member.
     fn source_acts(&mut self) {
+        let has_taken_over = self.has_taken_over();
         let Some(following) = &self.following else { return };
         let shared = Rc::clone(&following.source);
         let is_faulty = self.faults.is_injecting;
@@ -187,7 +196,11 @@ impl World {
         if is_faulty && self.random.one_in(200) {
             source.change_users();
         }
-        let must_stay = matches!(following.command, Some((Command::WithoutSource, _)));
+        // The rival often wins between the checks of a takeover and its fence.
+        let is_racing = is_faulty && following.has_rival && !source.alarm_calls.is_empty();
+        if !has_taken_over && (is_racing || source.has_rival) && self.random.one_in(100) {
+            source.toggle_rival();
+        }
         // Not during a command: nothing can protect a takeover from a restore of its fenced source.
         let may_break = following.may_break && following.command.is_none() && source.is_serving();
         if is_faulty && may_break && !source.is_broken() && self.random.one_in(100) {
@@ -203,7 +216,7 @@ impl World {
             source.apply_break(kind);
             self.log(Actor::Network, format_args!("the source is {kind:?}"));
         }
-        if is_faulty && !must_stay && !source.is_lost && self.random.one_in(400) {
+        if is_faulty && !source.is_lost && self.random.one_in(400) {
             let states = [MemberState::Up, MemberState::Up, MemberState::Cut, MemberState::Silent];
             let member = self.random.index(3);
             let state = states[self.random.index(states.len())];

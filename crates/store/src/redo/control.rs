@@ -2,6 +2,7 @@
 //! not apply them; the engine does.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_proto::call::ClusterIdentity;
@@ -67,6 +68,8 @@ pub enum Control {
     /// membership matches.
     Roster(Vec<pb::Member>),
     Standby(StandbyChange),
+    /// Replaces what a standby knows about its source.
+    Source(Arc<SourceRecord>),
     /// The history from which this cluster's data was copied: a standby's source, the cluster before
     /// a recovery, or the first cluster of an archive.
     Origin(ClusterIdentity),
@@ -101,6 +104,7 @@ crate::variants! { Control {
     23 Roster(members),
     24 Origin(identity),
     25 Forget(members),
+    26 Source(source),
 } }
 
 crate::fields! { ClusterIdentity { cluster_id, incarnation } }
@@ -165,10 +169,11 @@ pub(super) fn show_control(
             write!(out, "lease owner at {at}: {:x} of {}", lease.0, DisplayKey(user))
         }
         Control::Standby(StandbyChange::Start) => write!(out, "standby at {at}: started"),
-        Control::Standby(StandbyChange::Source(source)) => {
-            let SourceRecord { cluster_id, caught_up_ms, progress, .. } = &**source;
-            write!(out, "standby at {at}: source {cluster_id:x}, ")?;
-            write!(out, "caught up at {caught_up_ms} ms, {progress:?}")
+        Control::Standby(StandbyChange::Report { .. }) => write!(out, "standby at {at}: report"),
+        Control::Source(source) => {
+            let SourceRecord { identity, caught_up_ms, progress, fences } = &**source;
+            write!(out, "source at {at}: {identity}, caught up at {caught_up_ms} ms, ")?;
+            write!(out, "{progress:?}, fences {fences:x?}")
         }
         Control::Standby(StandbyChange::Promote) => write!(out, "standby at {at}: promoted"),
         Control::Origin(identity) => write!(out, "origin at {at}: {identity}"),

@@ -12,7 +12,7 @@ pub(super) const ALARM: i32 = i32::MIN + 1;
 
 crate::variants! { StandbyChange {
     0 Start,
-    1 Source(source),
+    1 Report { cluster_id, caught_up_ms, progress, members },
     2 Promote,
 } }
 
@@ -23,7 +23,7 @@ crate::variants! { Progress {
     3 Diverged(reason),
 } }
 
-crate::fields! { SourceRecord { cluster_id, caught_up_ms, progress, members } }
+crate::fields! { SourceRecord { identity, caught_up_ms, progress, fences } }
 
 /// What an old record stands for. Any other record is returned as it is.
 pub(super) fn from_old_record(control: Control) -> Control {

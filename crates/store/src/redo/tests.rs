@@ -41,6 +41,7 @@ fn samples() -> Vec<Record> {
         Control::Standby(StandbyChange::Start),
         Control::Standby(source(Progress::Failing("no quorum".into()))),
         Control::Standby(StandbyChange::Promote),
+        Control::Source(SourceRecord { fences: vec![1, u64::MAX], ..Default::default() }.into()),
     ];
     let writes = [
         Record::Write {
@@ -56,8 +57,7 @@ fn samples() -> Vec<Record> {
 fn source(progress: Progress) -> StandbyChange {
     let peer_ur_ls = vec!["http://a:1".to_owned(), "http://b:1".to_owned()];
     let members = vec![pb::Member { peer_ur_ls, ..Default::default() }, pb::Member::default()];
-    let source = SourceRecord { cluster_id: 0xab, caught_up_ms: 7, progress, members };
-    StandbyChange::Source(source.into())
+    StandbyChange::Report { cluster_id: 0xab, caught_up_ms: 7, progress, members }
 }
 
 fn owned(seen: RecordRef<'_>) -> Record {

@@ -167,7 +167,7 @@ impl UnaryCall {
         if let Some(audit) = audit {
             audit.describe(call, request)?;
         }
-        if let Some(source) = api.source_for(call, request)
+        if let Some(source) = api.source_for(call)
             && let Some(response) = Box::pin(api.proxy_unary(source, call, request)).await
         {
             return response.map(Step::Done);

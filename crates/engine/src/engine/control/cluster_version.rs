@@ -72,6 +72,10 @@ impl VersionChanges {
     ) {
         let current = self.logged.unwrap_or(core.control.version);
         let next = match to {
+            // The API has rejected this. The previous release cannot read a standby's records.
+            Some(_) if core.control.standby.is_active => {
+                return core.reply_state(origin, Err(Error::Timeout));
+            }
             Some(to) if to.is_supported() && to < Release::OWN && to <= current.release => {
                 ClusterVersion { release: to, downgrade: Downgrade::Begun }
             }

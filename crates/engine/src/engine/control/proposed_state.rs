@@ -70,9 +70,8 @@ impl ProposedState {
     /// Replaces the standby's record of its source cluster. The change restricts no writes, so it
     /// bypasses `ControlRecords`, which would wait for all cores to apply it.
     pub fn replace_source(&mut self, core: &mut Core, source: Arc<SourceRecord>) {
-        let change = StandbyChange::Source(source);
-        self.standby.apply(&change);
-        core.log_control(Control::Standby(change));
+        self.standby.source = Arc::clone(&source);
+        core.log_control(Control::Source(source));
     }
 
     /// Promotes the standby, and responds once that is in effect on all cores.

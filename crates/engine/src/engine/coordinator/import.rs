@@ -73,8 +73,7 @@ impl Coordinator {
             core.reply_state(origin, Err(error));
             return OperationProgress::Ended;
         }
-        let Import { revisions, users, leases, limits, source, origin: copied, is_last, .. } =
-            import;
+        let Import { revisions, users, leases, limits, source, is_last, .. } = import;
         for (lease, ttl_s) in leases {
             if core.control.leases.get(lease).is_none_or(|known| known.ttl_s != ttl_s) {
                 core.log_control(Control::Grant { lease, ttl_s });
@@ -88,11 +87,6 @@ impl Coordinator {
         }
         if let Some(source) = source {
             self.leading.proposed.replace_source(core, source);
-        }
-        if let Some(copied) = copied
-            && copied != core.control.origin
-        {
-            core.log_control(Control::Origin(copied));
         }
         let mut progress = OperationProgress::Ended;
         if !revisions.is_empty() {

@@ -53,7 +53,7 @@ fn invented_alarms_are_bounded_and_do_not_displace_real_ones() {
     let another = Request::Alarm(pb::AlarmRequest { action, member_id: 999, alarm: corrupt });
     assert_eq!(node.call(1, another).err(), Some(Error::TooManyRequests));
     let own_id = node.engines[0].core.members.id;
-    for (kind, member_id) in [(7, 1000), (corrupt, own_id), (corrupt, fence_id(5, 1))] {
+    for (kind, member_id) in [(7, 1000), (corrupt, own_id), (corrupt, fence_id(5))] {
         alarm(&mut node, 0, AlarmAction::Activate, kind, member_id);
     }
     assert_eq!(get(&mut node, 1).split(' ').count(), 66);
@@ -121,7 +121,7 @@ fn a_full_store_rejects_requests_that_would_grow_it() {
 
 #[test]
 fn leases_restart_when_a_fence_is_lifted() {
-    let (mut node, fence) = (two(), cored_store::standby::fence_id(0, 1));
+    let (mut node, fence) = (two(), cored_store::standby::fence_id(1));
     node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2, user: None }).expect("a grant");
     node.put_leased(0, "x", "1", 7).expect("attached");
     alarm(&mut node, 0, AlarmAction::Activate, AlarmType::Corrupt as i32, fence);

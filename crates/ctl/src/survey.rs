@@ -4,21 +4,12 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use cored_client::{Down, Reason};
+use cored_follow::all;
 use cored_handshake::{Hello, Kind};
-use cored_proto::call::{Down, Reason};
 use cored_proto::etcdserverpb as pb;
 
-use super::all;
-
-/// Reaches single members, with timeouts of a few seconds.
-#[expect(async_fn_in_trait, reason = "everything runs in one task")]
-pub trait Prober {
-    /// Makes a linearizable call at a client URL.
-    async fn probe(&self, url: &str) -> Result<pb::ResponseHeader, Down>;
-
-    /// Whether a cored or an etcd responds at a peer URL. `greeting` is what a cored expects.
-    async fn probe_peer(&self, url: &str, greeting: &[u8]) -> bool;
-}
+use crate::client::Client;
 
 /// What was observed at one URL.
 #[derive(Clone, Debug)]
@@ -61,7 +52,7 @@ impl fmt::Display for ProbeResult {
 
 /// Probes `endpoints` and all URLs of `members` concurrently. `cluster_id` is 0 if it is unknown.
 pub async fn survey(
-    prober: &impl Prober,
+    client: &Client,
     endpoints: &[String],
     members: &[pb::Member],
     cluster_id: u64,
@@ -73,8 +64,8 @@ pub async fn survey(
     urls.extend(endpoints);
     urls.sort_unstable();
     urls.dedup();
-    let probe = async |url: &String| {
-        let seen = match prober.probe(url).await {
+    let examine = async |url: &String| {
+        let seen = match probe(client, url).await {
             // At a member's address, another cluster is probably this one after a restore.
             Ok(header) if is_usable(&url) || header.cluster_id == cluster_id => {
                 Seen::Serving(header)
@@ -85,7 +76,7 @@ pub async fn survey(
         };
         ProbeResult { url: url.clone(), seen }
     };
-    let mut found = all(urls.into_iter().map(&probe)).await;
+    let mut found = all(urls.into_iter().map(&examine)).await;
     found.retain(|it| is_usable(&&it.url) || matches!(it.seen, Seen::Serving(_)));
     let is_silent = |member: &&pb::Member| {
         let mut own = found.iter().filter(|it| member.client_ur_ls.contains(&it.url));
@@ -95,16 +86,24 @@ pub async fn survey(
         members.iter().filter(is_silent).flat_map(|it| &it.peer_ur_ls).filter(is_usable).collect();
     urls.sort_unstable();
     urls.dedup();
-    let greeting = greeting();
-    let responses = all(urls.iter().map(|url| prober.probe_peer(url, &greeting))).await;
+    let responses = all(urls.iter().map(|url| probe_peer(client, url))).await;
     let running = urls.into_iter().zip(responses).filter(|(_, responds)| *responds);
     found.extend(running.map(|(url, _)| ProbeResult { url: url.clone(), seen: Seen::OnlyToPeers }));
     found
 }
 
-/// The hello of a new member, to which cored responds. The line ends make an HTTP server give up.
-pub fn greeting() -> Vec<u8> {
-    [&Hello::without_id(Kind::Join).encode()[..], b"\r\n\r\n"].concat()
+/// Lists the members linearizably, which needs no permission, and which a standby does not leave to its
+/// source.
+pub async fn probe(client: &Client, url: &str) -> Result<pb::ResponseHeader, Down> {
+    let listed = client.only(url).probe(&pb::MemberListRequest { linearizable: true }).await?;
+    Ok(listed.header.unwrap_or_default())
+}
+
+/// Whether a cored or an etcd responds at a peer URL.
+pub async fn probe_peer(client: &Client, url: &str) -> bool {
+    // The hello of a new member, to which cored responds. The line ends make an HTTP server give up.
+    let greeting = [&Hello::without_id(Kind::Join).encode()[..], b"\r\n\r\n"].concat();
+    cored_client::probe_peer(url, &greeting, client.settings().dial_timeout).await
 }
 
 fn is_loopback(url: &str) -> bool {
