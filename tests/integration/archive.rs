@@ -2,8 +2,10 @@
 //! number, HashKV and leases. The source is cored or, with `--ignored`, etcd
 //! (`CORED_TEST_ETCD=/path/to/etcd`, or the one built by `tests/clients/run`).
 
-use std::path::Path;
-use std::process::{Command, Output};
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use cored_os::timestamp;
@@ -20,36 +22,96 @@ use crate::common::{Process, Server, ServerSetup, grpc};
 
 /// Starts an archiver for the member at `port` and waits until it prints `text`.
 fn archive(directory: &Path, port: u16, text: &str) -> Process {
-    let endpoints = format!("--endpoints=127.0.0.1:{port}");
-    let archiver = Process::spawn(coredctl().arg("archive").arg(directory).arg(endpoints));
+    archive_with(directory, &[port], &[], text)
+}
+
+fn archive_with(directory: &Path, ports: &[u16], flags: &[&str], text: &str) -> Process {
+    let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let mut command = coredctl();
+    command.arg("archive").arg(directory).args(flags).args(["--endpoints", &endpoints.join(",")]);
+    let archiver = Process::spawn(&mut command);
     assert!(archiver.output.wait_for(text, 0), "{}", archiver.output.text());
     archiver
 }
 
-/// Restores a point in time, waiting until the archive contains it.
-pub fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
+fn list(archive: &Path) -> String {
+    common::ctl::output(coredctl().args(["archive", "list"]).arg(archive)).expect("a list")
+}
+
+/// Waits until the archive ends with `revision`.
+fn wait_for_revision(archive: &Path, revision: i64) {
+    wait_until("the archive has the revision", || {
+        let listed = list(archive);
+        let end = listed.lines().rfind(|line| line.starts_with("restores"));
+        end.is_some_and(|line| line.contains(&format!(" to {revision}, ")))
+    });
+}
+
+/// Restores a point, and returns its server and what the restore has printed.
+fn try_restore(archive: &Path, flags: &[&str]) -> Result<(Server, String), String> {
     let place = ServerSetup::new();
     let peer = format!("http://127.0.0.1:{}", place.peer);
-    wait_for("the archive has the revision", || {
-        let Output { status, stderr, .. } = coredctl()
-            .args(["snapshot", "restore", "--name=under-test"])
-            .arg(format!("--initial-advertise-peer-urls={peer}"))
-            .arg(format!("--initial-cluster=under-test={peer}"))
-            .arg("--archive")
-            .arg(archive)
-            .arg("--data-dir")
-            .arg(place.data())
-            .args(moment)
-            .output()
-            .expect("it runs");
-        let error = String::from_utf8_lossy(&stderr).into_owned();
-        match status.success() {
-            true => Some(Ok(())),
-            false if error.contains("has no revision") => None,
-            false => Some(Err(error)),
-        }
-    })?;
-    Ok(Server::start_in(place, |_| ()))
+    let mut command = coredctl();
+    command.args(["snapshot", "restore", "--name=under-test"]).args(flags);
+    command.arg(format!("--initial-advertise-peer-urls={peer}"));
+    command.arg(format!("--initial-cluster=under-test={peer}"));
+    command.arg("--archive").arg(archive).arg("--data-dir").arg(place.data());
+    let printed = common::ctl::output(&mut command);
+    assert_eq!(printed.is_ok(), place.member().exists(), "{printed:?}");
+    printed.map(|printed| (Server::start_in(place, |_| ()), printed))
+}
+
+/// Restores a point in time, waiting until the archive contains it.
+pub fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
+    wait_for("the archive has the revision", || match try_restore(archive, moment) {
+        Err(error) if error.contains("has no revision") => None,
+        result => Some(result.map(|(server, _)| server)),
+    })
+}
+
+fn restore_error(archive: &Path, flags: &[&str]) -> String {
+    try_restore(archive, flags).err().expect("the restore fails")
+}
+
+/// The subdirectories of an archive.
+fn incarnations(archive: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(archive).expect("an archive").flatten().map(|entry| entry.path());
+    paths.filter(|path| path.is_dir()).collect()
+}
+
+/// The files with this extension in an archive that has one incarnation, in order.
+fn files(archive: &Path, extension: &str) -> Vec<PathBuf> {
+    let [chain] = &incarnations(archive)[..] else { panic!("{}", list(archive)) };
+    let paths = fs::read_dir(chain).expect("a chain").flatten().map(|entry| entry.path());
+    let mut paths: Vec<_> = paths.filter(|it| it.extension() == Some(extension.as_ref())).collect();
+    paths.sort();
+    paths
+}
+
+fn stop(mut archiver: Process) {
+    archiver.signal(libc::SIGTERM);
+    let (status, log) = archiver.end();
+    assert!(status.success(), "{log}");
+}
+
+/// Stops `server`, and restarts it with a copy of `data`.
+fn replace_data(server: &mut Server, data: &Path) {
+    server.stop();
+    fs::remove_dir_all(server.place.data()).expect("removed");
+    copy(data, &server.place.data());
+    server.restart();
+}
+
+/// Returns a copy of the data of `server`, which has its identity.
+fn save_data(server: &mut Server) -> PathBuf {
+    wait_until("it states its incarnation", || {
+        server.call("/v3/maintenance/status", &json!({})).1["coredIncarnation"].is_string()
+    });
+    let saved = server.place.directory.path().join("saved");
+    server.stop();
+    copy(&server.place.data(), &saved);
+    server.restart();
+    saved
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -126,7 +188,7 @@ fn every_revision_can_be_restored(place: ServerSetup) {
     transact(&source, 6);
     source.crash();
     moments.push(hash(&source));
-    let mut archiver = archive(directory.path(), port, "Archiving from revision 8");
+    let archiver = archive(directory.path(), port, "Archiving from revision 8");
     transact(&source, 7);
     moments.push(hash(&source));
 
@@ -141,11 +203,11 @@ fn every_revision_can_be_restored(place: ServerSetup) {
             grpc::unary(restored.place.client, path, &request).expect("a response");
         assert_eq!((lease.granted_ttl, lease.keys.len()), (1234, usize::from(revision > 2)));
     }
-    let by_time = restore(directory.path(), &[&at]).err();
-    assert!(by_time.is_some_and(|error| error.contains("Choose a --revision from 7 to 8")));
-    archiver.signal(libc::SIGTERM);
-    let (status, log) = archiver.end();
-    assert!(status.success(), "{log}");
+    let error = restore_error(directory.path(), &[&at]);
+    assert!(error.contains("Choose a --revision from 7 to 8"), "{error}");
+    stop(archiver);
+    let snapshot = fs::metadata(&files(directory.path(), "snapshot")[0]).expect("a file");
+    assert_eq!(snapshot.permissions().mode() & 0o077, 0, "it has every secret");
 }
 
 #[test]
@@ -184,30 +246,19 @@ fn a_gap_is_detected_and_a_new_snapshot_taken() {
         assert_eq!(restored.get("a").as_deref(), Some(value));
         assert_eq!(restored.put("a", "next"), 1_000_000_000_000 + revision + 1);
     }
-    let place = common::directory();
-    let rejected = coredctl()
-        .args(["snapshot", "restore", "--revision=4", "--archive"])
-        .arg(directory.path())
-        .arg("--data-dir")
-        .arg(place.path().join("new"))
-        .output()
-        .expect("it runs");
-    let error = String::from_utf8_lossy(&rejected.stderr).into_owned();
+    let error = restore_error(directory.path(), &["--revision=4"]);
     assert!(error.contains("the archive has no revision 3 to 4"), "{error}");
-    assert!(!place.path().join("new").exists());
 
-    let inspect =
-        |word| common::ctl::output(coredctl().args(["archive", word]).arg(directory.path()));
-    let listed = inspect("list").expect("a list");
+    let listed = list(directory.path());
     for line in ["restores  revisions 1 to 2", "gap       revisions 3 to 4", "revisions 5 to 6"] {
         assert!(listed.contains(line), "{listed}");
     }
-    assert!(inspect("verify").expect("it is intact").contains("intact"));
-    let first = directory.path().join(format!("{:019}.changes", 2));
-    let mut bytes = std::fs::read(&first).expect("a complete file");
+    assert!(verify(directory.path()).expect("it is intact").contains("intact"));
+    let first = &files(directory.path(), "changes")[0];
+    let mut bytes = fs::read(first).expect("a complete file");
     bytes[160] ^= 1;
-    std::fs::write(&first, bytes).expect("written");
-    assert!(inspect("verify").expect_err("a flipped bit").contains("is corrupt"));
+    fs::write(first, bytes).expect("written");
+    assert!(verify(directory.path()).expect_err("a flipped bit").contains("is corrupt"));
 }
 
 /// The source is rolled back, so it has the same identity. It also has the same change at the archive's
@@ -222,10 +273,7 @@ fn a_source_with_another_history_is_not_archived() {
             source.put("other", value);
             source.put("heartbeat", "x")
         };
-        let earlier = source.place.directory.path().join("earlier");
-        source.stop();
-        copy(&source.place.data(), &earlier);
-        source.restart();
+        let earlier = save_data(&mut source);
         let written = is_in_snapshot.then(|| write(&source, "old"));
         let mut archiver = archive(directory.path(), source.port(), "Snapshot saved");
         let last = written.unwrap_or_else(|| write(&source, "old"));
@@ -233,10 +281,7 @@ fn a_source_with_another_history_is_not_archived() {
         archiver.kill();
         archive(directory.path(), source.port(), "Archiving from").kill();
 
-        source.stop();
-        std::fs::remove_dir_all(source.place.data()).expect("removed");
-        std::fs::rename(&earlier, source.place.data()).expect("moved");
-        source.restart();
+        replace_data(&mut source, &earlier);
         assert_eq!(write(&source, "new"), last);
         source.put("later", "x");
         let mut archiver = archive(directory.path(), source.port(), "needs a new directory");
@@ -267,11 +312,8 @@ fn a_restore_has_the_users_and_limits_of_its_time() {
     ] {
         as_root(source.port(), words);
     }
-    let endpoints = format!("--endpoints=127.0.0.1:{}", source.port());
-    let mut command = coredctl();
-    command.arg("archive").arg(directory.path()).args([&*endpoints, "--user=root:pw"]);
-    let archiver = Process::spawn(&mut command);
-    assert!(archiver.output.wait_for("Users saved", 0), "{}", archiver.output.text());
+    let archiver =
+        archive_with(directory.path(), &[source.port()], &["--user=root:pw"], "Users saved");
 
     let restored = restore(directory.path(), &[]).expect("restored");
     let denied = common::ctl::run(&[restored.port()], &["get", "key"]).expect_err("no password");
@@ -316,147 +358,247 @@ fn an_archiver_that_catches_up_loses_no_ttl_and_a_restore_has_no_alarm_and_no_re
 }
 
 #[test]
+fn the_revision_before_a_break_in_has_the_users_from_before_it() {
+    let source = Server::start_with(|command| _ = command.arg("--bcrypt-cost=4"));
+    let as_root = |port: u16, words: &str| {
+        let words: Vec<_> = words.split(' ').chain(["--user=root:pw"]).collect();
+        common::ctl::run(&[port], &words).expect("root may do that")
+    };
+    for words in ["user add root:pw", "user grant-role root root", "auth enable"] {
+        as_root(source.port(), words);
+    }
+    let directory = common::directory();
+    // Some snapshots have the good revision, and the intruder's users.
+    let flags = ["--user=root:pw", "--snapshot-every=1s"];
+    let archiver = archive_with(directory.path(), &[source.port()], &flags, "Snapshot saved");
+    as_root(source.port(), "put secret value");
+    as_root(source.port(), "user add intruder:mine");
+    assert!(archiver.output.wait_for("Users saved at revision 2", 0), "{}", archiver.output.text());
+    as_root(source.port(), "auth disable");
+    wait_until("that is archived", || list(directory.path()).contains("authentication disabled"));
+    as_root(source.port(), "del secret");
+    wait_for_revision(directory.path(), 3);
+    stop(archiver);
+
+    let (restored, printed) = try_restore(directory.path(), &["--revision=2"]).expect("restored");
+    assert!(printed.contains("authentication enabled"), "{printed}");
+    assert!(!as_root(restored.port(), "user list").contains("intruder"));
+    assert!(as_root(restored.port(), "get secret").contains("value"));
+    let (restored, _) = try_restore(directory.path(), &["--revision=3"]).expect("restored");
+    assert!(as_root(restored.port(), "user list").contains("intruder"));
+}
+
+#[test]
+fn a_point_needs_no_later_file_and_a_salvage_says_what_is_missing() {
+    let source = Server::start();
+    let directory = common::directory();
+    let path = directory.path();
+    let archiver = archive(path, source.port(), "Snapshot saved");
+    wait_for_revision(path, source.put("key", "early"));
+    let needed = files(path, "changes").len();
+    common::ctl::run(&[source.port()], &["role", "add", "later"]).expect("added");
+    source.put("key", "lost");
+    wait_for_revision(path, source.put("key", "lost"));
+    wait_for_revision(path, source.put("key", "unreachable"));
+    stop(archiver);
+
+    let lost = files(path, "changes").swap_remove(needed);
+    let name = lost.file_name().expect("a file").to_string_lossy().into_owned();
+    for is_removed in [false, true] {
+        if is_removed { fs::remove_file(&lost) } else { fs::write(&lost, "") }.expect("changed");
+        assert!(verify(path).expect_err("it is corrupt").contains(&name));
+        let (restored, _) = try_restore(path, &["--revision=2"]).expect("restored");
+        assert_eq!(restored.get("key").as_deref(), Some("early"));
+        let error = restore_error(path, &[]);
+        assert!(error.contains(&name) && error.contains("--salvage"), "{error}");
+        let (restored, printed) = try_restore(path, &["--salvage"]).expect("salvaged");
+        assert_eq!(restored.get("key").as_deref(), Some("early"));
+        assert!(printed.contains(&name) && printed.contains("after revision 2"), "{printed}");
+    }
+
+    // The next archiver makes the end restorable again. Its snapshot alone can be salvaged.
+    stop(archive(path, source.port(), "Snapshot saved"));
+    let restored = restore(path, &[]).expect("restored");
+    assert_eq!(restored.get("key").as_deref(), Some("unreachable"));
+    files(path, "changes").iter().for_each(|file| fs::remove_file(file).expect("removed"));
+    restore_error(path, &[]);
+    let (restored, printed) = try_restore(path, &["--salvage"]).expect("salvaged");
+    assert_eq!(restored.get("key").as_deref(), Some("unreachable"));
+    assert!(printed.contains("nothing proves"), "{printed}");
+}
+
+#[test]
 fn a_file_that_is_copied_renamed_or_deleted_is_noticed() {
     let source = Server::start();
     let directory = common::directory();
     let original = directory.path().join("archive");
-    // Each gap completes the change file, and brings a snapshot and a users file.
-    for round in 0..3 {
-        let mut archiver = archive(&original, source.port(), "Snapshot saved");
-        let last = source.put("key", &round.to_string());
-        drop(restore(&original, &[&format!("--revision={last}")]).expect("restored"));
-        archiver.kill();
-        source.put("missed", "x");
-        let revision = source.put("missed", "y");
-        assert_eq!(source.call("/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
+    let flags = ["--snapshot-every=1s"];
+    let archiver = archive_with(&original, &[source.port()], &flags, "Snapshot saved");
+    for value in ["1", "2"] {
+        let saved = format!("Snapshot saved at revision {}", source.put("key", value));
+        assert!(archiver.output.wait_for(&saved, 0), "{}", archiver.output.text());
     }
-    let shown = verify(&original).expect("it is intact");
-    assert!(shown.contains("revisions 7 to 8"), "{shown}");
+    stop(archiver);
+    verify(&original).expect("it is intact");
 
-    let name = |number: i64, kind: &str| format!("{number:019}.{kind}");
-    for (from, to, is_kept) in [
-        (name(1, "users"), Some(name(4, "users")), true),
-        (name(1, "users"), Some(name(3, "users")), true),
-        (name(3, "users"), None, false),
-        (name(2, "users"), None, false),
-        (name(1, "snapshot"), Some(name(8, "snapshot")), true),
-        (name(4, "snapshot"), Some(name(7, "snapshot")), false),
-        (name(2, "changes"), Some(name(5, "changes")), true),
-        (name(2, "changes"), Some(name(9, "changes")), true),
-        (name(5, "changes"), None, false),
-    ] {
-        let changed = directory.path().join("changed");
-        copy(&original, &changed);
-        if let Some(to) = &to {
-            std::fs::copy(changed.join(&from), changed.join(to)).expect("copied");
+    for extension in ["changes", "snapshot"] {
+        let last = files(&original, extension).len() - 1;
+        for (from, to, is_kept) in [(0, last, true), (last, 1, true), (0, 1, false), (1, 0, false)]
+        {
+            let changed = directory.path().join("changed");
+            copy(&original, &changed);
+            let files = files(&changed, extension);
+            fs::copy(&files[from], &files[to]).expect("copied");
+            if !is_kept {
+                fs::remove_file(&files[from]).expect("removed");
+            }
+            assert!(verify(&changed).is_err(), "{extension} {from} to {to}");
+            // A restore needs only some of the files.
+            if let Ok((restored, _)) = try_restore(&changed, &[]) {
+                assert_eq!(restored.get("key").as_deref(), Some("2"), "{extension} {from} to {to}");
+            }
+            fs::remove_dir_all(&changed).expect("removed");
         }
-        if !is_kept {
-            std::fs::remove_file(changed.join(&from)).expect("removed");
+    }
+}
+
+/// Someone hides the end of the archive. The source is rolled back to what is left, and continues it.
+#[test]
+fn two_forks_with_one_identity_are_never_mixed() {
+    let mut source = Server::start();
+    let common = save_data(&mut source);
+    let directory = common::directory();
+    let [first, second, mixed] = ["first", "second", "mixed"].map(|it| directory.path().join(it));
+    stop(archive(&first, source.port(), "Snapshot saved"));
+    copy(&first, &second);
+    let shared = files(&first, "changes").len();
+    for (path, fork) in [(&first, "first"), (&second, "second")] {
+        let archiver = archive(path, source.port(), "Archiving from");
+        for key in ["a", "b"] {
+            wait_for_revision(path, source.put(key, fork));
         }
-        assert!(verify(&changed).is_err(), "{from} to {to:?}");
-        // A restore needs only some of the files.
-        if let Ok(restored) = restore(&changed, &[]) {
-            assert_eq!(restored.get("key").as_deref(), Some("2"), "{from} to {to:?}");
-        }
-        std::fs::remove_dir_all(&changed).expect("removed");
+        stop(archiver);
+        replace_data(&mut source, &common);
+    }
+
+    for replaced in shared..files(&first, "changes").len().min(files(&second, "changes").len()) {
+        copy(&second, &mixed);
+        let to = &files(&mixed, "changes")[replaced];
+        fs::copy(&files(&first, "changes")[replaced], to).expect("copied");
+        assert!(verify(&mixed).is_err_and(|error| error.contains("does not follow")));
+        restore_error(&mixed, &[]);
+        let (restored, _) = try_restore(&mixed, &["--salvage"]).expect("salvaged");
+        assert!(restored.get("b").is_none_or(|b| Some(b) == restored.get("a")));
+        fs::remove_dir_all(&mixed).expect("removed");
     }
 }
 
 #[test]
-fn only_a_cluster_that_was_restored_from_an_archive_continues_it() {
+fn each_incarnation_has_its_own_chain_until_that_expires() {
     let mut source = Server::start();
     let directory = common::directory();
-    let path = directory.path().join("archive");
-    let mut archiver = archive(&path, source.port(), "Snapshot saved");
-    let first = source.put("key", "first");
-    let last = source.put("key", "undone");
-    drop(restore(&path, &[&format!("--revision={last}")]).expect("restored"));
+    let path = directory.path();
+    let mut archiver = archive(path, source.port(), "Snapshot saved");
+    wait_for_revision(path, source.put("key", "real"));
+    let real = incarnations(path).remove(0);
+    let real = format!("--incarnation={}", real.file_name().expect("a name").display());
 
     // An empty process takes the address, with the same cluster ID.
     source.stop();
-    std::fs::remove_dir_all(source.place.data()).expect("removed");
+    fs::remove_dir_all(source.place.data()).expect("removed");
     source.restart();
-    let foreign = (0..5).map(|_| source.put("foreign", "x")).max();
-    assert_eq!(source.call("/v3/kv/compaction", &json!({ "revision": foreign })).0, 200);
-    assert!(
-        archiver.output.wait_for("belongs to another cluster", 0),
-        "{}",
-        archiver.output.text()
-    );
+    let (status, log) = archiver.end();
+    assert!(!status.success() && log.contains("another cluster has taken the place"), "{log}");
+    source.put("foreign", "x");
+    stop(archive_with(path, &[source.port()], &["--keep=1h"], "Snapshot saved"));
+    verify(path).expect("it is intact");
+    let error = restore_error(path, &[]);
+    assert!(error.contains("several incarnations") && error.contains(&real), "{error}");
+    assert!(restore_error(path, &["--incarnation=other"]).contains("has no incarnation other"));
+    let restored = restore(path, &[&real]).expect("restored");
+    assert_eq!(["key", "foreign"].map(|key| restored.get(key)), [Some("real".into()), None]);
 
-    // Then a restore of an earlier point does, which has compacted since.
-    let mut restored = restore(&path, &[&format!("--revision={first}")]).expect("restored");
-    let revision = restored.put("later", "x");
-    assert_eq!(restored.call("/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
-    restored.stop();
-    source.stop();
-    std::fs::remove_dir_all(source.place.data()).expect("removed");
-    copy(&restored.place.data(), &source.place.data());
-    source.restart();
-    let saved = format!("Snapshot saved at revision {revision}");
-    assert!(archiver.output.wait_for(&saved, 0), "{}", archiver.output.text());
-    verify(&path).expect("it is intact");
-    let end = restore(&path, &[]).expect("restored");
-    let values = ["key", "later", "foreign"].map(|key| end.get(key));
-    assert_eq!(values, [Some("first".into()), Some("x".into()), None]);
+    // The revision of a second restore exceeds those of the first.
+    let revision = restored.put("key", "restored");
+    stop(archive(path, restored.port(), "Snapshot saved"));
+    assert!(restore(path, &[&real]).expect("restored").put("key", "again") > revision + 1000);
 
-    let page = |path| source.http().request("GET", path, b"").expect("a response").text();
+    let flags = ["--keep=1s", "--snapshot-every=1s"];
+    let mut archiver = archive_with(path, &[restored.port()], &flags, "Snapshot saved");
+    wait_until("the others expire", || incarnations(path).len() == 1);
+    let page = |path| restored.http().request("GET", path, b"").expect("a response").text();
     let never = "cored_backup_last_timestamp_seconds 0\n";
     wait_until("the archiver reports", || !page("/metrics").contains(never));
     archiver.kill();
+    assert_eq!(restore(path, &[]).expect("restored").get("key").as_deref(), Some("restored"));
     wait_until("its silence is noticed", || page("/health/conditions").contains("backup_old"));
 }
 
 #[test]
-fn a_recovery_and_a_forced_start_get_new_incarnations_and_the_first_continues_the_archive() {
-    let mut source = Server::start();
-    let incarnation = |server: &Server| {
-        wait_for("it states its incarnation", || {
-            let (_, status) = server.call("/v3/maintenance/status", &json!({}));
-            status["coredIncarnation"].as_str().map(str::to_owned)
-        })
-    };
+fn an_archiver_passes_over_another_cluster_at_a_minority_of_its_endpoints() {
+    let source = Server::start();
+    let other = Server::start();
+    let second = Relay::to(source.port());
     let directory = common::directory();
-    let archiver = archive(directory.path(), source.port(), "Snapshot saved");
-    let mut seen = vec![incarnation(&source)];
-    source.put("key", "x");
-    source.crash();
-    assert_eq!(incarnation(&source), seen[0], "a restart keeps it");
+    let ports = [other.port(), source.port(), second.port];
+    stop(archive_with(directory.path(), &ports, &[], "Snapshot saved"));
+    let _archiver = archive_with(directory.path(), &ports[..2], &[], "Archiving from");
+    other.put("key", "foreign");
+    source.put("key", "real");
+    let restored = restore(directory.path(), &["--revision=2"]).expect("restored");
+    assert_eq!(restored.get("key").as_deref(), Some("real"));
+}
 
+#[test]
+fn an_archiver_that_finds_its_next_name_taken_exits() {
+    let source = Server::start();
+    let directory = common::directory();
+    let path = directory.path();
+    let mut first = archive(path, source.port(), "Snapshot saved");
+    first.signal(libc::SIGSTOP);
+    let second = archive(path, source.port(), "Archiving from");
+    wait_for_revision(path, source.put("key", "1"));
+    first.signal(libc::SIGCONT);
+    let (status, log) = first.end();
+    assert!(status.code() == Some(15) && log.contains("another archiver has written"), "{log}");
+    wait_for_revision(path, source.put("key", "2"));
+    stop(second);
+    verify(path).expect("it is intact");
+}
+
+#[test]
+fn a_recovery_a_restore_and_a_forced_start_get_new_incarnations() {
+    let mut source = Server::start();
+    let directory = common::directory();
+    let path = directory.path();
+    stop(archive(path, source.port(), "Snapshot saved"));
+    let restored = restore(path, &[]).expect("restored");
+    source.crash();
+    stop(archive(path, source.port(), "Archiving from"));
+    assert_eq!(incarnations(path).len(), 1, "a restart keeps it");
+
+    stop(archive(path, restored.port(), "Snapshot saved"));
     source.stop();
     common::ctl::output(coredctl().args(["recover", "--yes"]).arg(source.place.data()))
         .expect("it is recovered");
     source.restart();
-    seen.push(incarnation(&source));
-    let saved = "Snapshot saved at revision 1000000000002";
-    assert!(archiver.output.wait_for(saved, 0), "{}", archiver.output.text());
-    seen.push(incarnation(&restore(directory.path(), &[]).expect("restored")));
-
+    stop(archive(path, source.port(), "Snapshot saved at revision 1000000000001"));
     source.stop();
     source.restart_with(|command| _ = command.arg("--force-new-cluster"));
-    seen.push(incarnation(&source));
-    assert_eq!(std::collections::BTreeSet::from_iter(&seen).len(), 4, "{seen:?}");
+    stop(archive(path, source.port(), "Snapshot saved"));
+    assert_eq!(incarnations(path).len(), 4, "{}", list(path));
 }
 
 #[test]
-fn an_archiver_returns_to_its_source_after_a_standby_has_had_the_address() {
-    let mut source = Server::start();
-    wait_until("it states its incarnation", || {
-        source.call("/v3/maintenance/status", &json!({})).1["coredIncarnation"].is_string()
-    });
-    let standby = crate::follow::start_standby(&source, 1, &[]);
-    let address = Relay::to(source.port());
+fn an_archive_of_release_0_6_is_rejected_untouched() {
     let directory = common::directory();
-    let archiver = archive(directory.path(), address.port, "Snapshot saved");
-
-    address.point_to(&standby.ports());
-    source.stop();
-    assert!(archiver.output.wait_for("another cluster", 0), "{}", archiver.output.text());
-    source.restart();
-    address.point_to(&[source.port()]);
-    address.close_connections();
-    source.put("key", "x");
-    let end = restore(directory.path(), &["--revision=2"]).expect("restored");
-    assert_eq!(end.get("key"), Some("x".into()));
-    assert!(!archiver.output.text().contains("successor"), "{}", archiver.output.text());
+    let path = directory.path();
+    for name in ["0000000000000000001.snapshot", "0000000000000000002.changes.open"] {
+        fs::write(path.join(name), "old").expect("written");
+    }
+    let archived = common::ctl::output(coredctl().arg("archive").arg(path));
+    for error in [archived.err(), verify(path).err(), Some(restore_error(path, &["--salvage"]))] {
+        assert!(error.as_ref().is_some_and(|it| it.contains("with coredctl 0.6")), "{error:?}");
+    }
+    assert_eq!(fs::read_dir(path).expect("a directory").count(), 2);
 }

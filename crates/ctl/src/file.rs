@@ -39,17 +39,12 @@ impl BackupFile {
     /// Maps the file and detects its kind from the first bytes. Fails with [`Failure::NotABackup`]
     /// if it is not a backup.
     pub fn open(path: &Path) -> Result<BackupFile, Failure> {
-        let map = || -> io::Result<Bytes> {
-            let file = File::open(path)?;
-            if !file.metadata()?.is_file() {
-                return Err(io::Error::other("it is not a file"));
-            }
-            // SAFETY: complete backup files are immutable. If another process truncates the file
-            // anyway, this one dies from a signal, with no other effect.
-            unsafe { Mmap::map(&file) }.map(Bytes::from_owner)
-        };
-        let mapped = map().map_err(Failure::file(path))?;
-        let path = path.to_owned();
+        let mapped = File::open(path).and_then(|file| map(&file));
+        BackupFile::of(path.to_owned(), mapped.map_err(Failure::file(path))?)
+    }
+
+    /// Like [`BackupFile::open`], for a file that is mapped already. `path` only names it.
+    pub fn of(path: PathBuf, mapped: Bytes) -> Result<BackupFile, Failure> {
         let kind = if Snapshot::has_magic(&mapped) {
             Kind::Own
         } else if Database::has_magic(&mapped) {
@@ -136,6 +131,16 @@ impl BackupFile {
         let first = found.first_chunk().expect("32 bytes");
         Ok(u64::from_be_bytes(*first))
     }
+}
+
+/// Maps a complete backup or change file.
+pub fn map(file: &File) -> io::Result<Bytes> {
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a file"));
+    }
+    // SAFETY: such files are immutable. If another process truncates the file anyway, this one dies
+    // from a signal, with no other effect.
+    unsafe { Mmap::map(file) }.map(Bytes::from_owner)
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -19,7 +19,7 @@
 //! space              storage use by key prefix
 //! follow             standby status and takeover
 //! archive            continuous backup
-//! bucket, progress   object storage, for archives and backups
+//! bucket, progress   buckets and directories, for archives and backups
 //! snapshot           backup commands; only save needs a running member
 //!                    save, status, restore, verify
 //!                    file  shared handling of backup files

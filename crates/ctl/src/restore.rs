@@ -84,10 +84,7 @@ pub fn restore(
         let text = "snapshot missing hash but --skip-hash-check=false";
         return Err(Failure::Rejected(text.into()));
     }
-    let later = match point {
-        Some(point) => point.later(file)?,
-        None => LaterChanges::default(),
-    };
+    let later = point.map(RestorePoint::later).unwrap_or_default();
     // The cluster ID derives from this, and must differ between restore points of one archive.
     let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
     let initial = |backup: &Backup| InitialState::of(backup, Some(fingerprint));
@@ -125,11 +122,7 @@ fn changed(
     options: &Options,
 ) -> Result<Backup, Failure> {
     if let Some(point) = point {
-        if let Err(failure) = point.check_end() {
-            eprintln!("Warning: {failure}.");
-        }
         backup.control.leases = later.leases(file, &backup)?;
-        backup.control.origin = point.origin();
         // The archive does not record when the alarms of its snapshot were cleared.
         backup.control.alarms = Default::default();
         let restored = point.users(&backup)?;

@@ -2,6 +2,7 @@
 //!
 //! The file gets its final name only once it is complete, verified and durable.
 
+use std::fs::File;
 use std::path::Path;
 
 use cored_client::snapshot::{self, Error, Format};
@@ -41,9 +42,9 @@ pub async fn save_to_bucket(
     let path = cache.path().join(name);
     let saved = async {
         // The member counts a complete download in etcd's format as a backup.
-        bucket.check_access(&path).await?;
+        bucket.check_access(name).await?;
         let version = save(client, format, &path).await?;
-        bucket.upload(&path).await?;
+        bucket.upload(name, &File::open(&path).map_err(Failure::file(&path))?).await?;
         Ok(version)
     };
     // The default action of these signals would leave the cache behind.

@@ -9,11 +9,10 @@ use cored_proto::etcdserverpb::MemberListRequest;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::archive::{self, RestorePoint, RestoreTarget};
-use crate::bucket::{BucketFlags, Cache};
+use crate::archive::{self, Choice, Found, RestoreTarget};
+use crate::bucket::BucketFlags;
 use crate::client::Client;
 use crate::failure::{Code, Failure};
-use crate::file::BackupFile;
 use crate::flags::Context;
 use crate::kv::exactly;
 use crate::print::Outcome;
@@ -89,7 +88,7 @@ impl Snapshot {
             }
             Snapshot::Status { words, bucket } => {
                 let [file] = exactly(&words, "snapshot status requires exactly one argument")?;
-                let (file, _cache) = bucket.local_file(file).await?;
+                let file = bucket.open_backup(file).await?;
                 let shown = status::status(&file)?.show(out.format());
                 out.bytes(shown.ok_or_else(|| out.unsupported())?.as_bytes())
             }
@@ -105,8 +104,11 @@ impl Snapshot {
                 }
             }
             Snapshot::Verify { path, wal_dir, bucket } => {
-                let (path, _cache) = bucket.local_file(&path).await?;
-                out.bytes(verify::verify(&path, wal_dir.as_deref())?.as_bytes())
+                let summary = match bucket.bucket(&path)? {
+                    Some(_) => verify::backup(&bucket.open_backup(&path).await?)?,
+                    None => verify::verify(&path, wal_dir.as_deref())?,
+                };
+                out.bytes(summary.as_bytes())
             }
         }
     }
@@ -179,6 +181,12 @@ pub struct Source {
     /// Restore from the directory or s3:// URL of `coredctl archive` instead of a backup file.
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     pub archive: Option<PathBuf>,
+    /// The subdirectory of the archive to restore, if it has several. `archive list` shows them.
+    #[arg(long, value_name = "NAME", requires = "archive", conflicts_with = "file")]
+    incarnation: Option<String>,
+    /// If the point cannot be restored, restore the latest one before it, and say what is missing.
+    #[arg(long, requires = "archive", conflicts_with = "file")]
+    salvage: bool,
     /// Restore the archive to this time, such as 2026-12-24T02:15:00Z [default: latest].
     #[arg(long, value_parser = time_ms, value_name = "TIME", requires = "archive")]
     #[arg(conflicts_with = "file")]
@@ -266,42 +274,30 @@ impl Source {
         config: &Config,
         name: Name,
     ) -> Result<String, Failure> {
-        let place = self.archive.as_deref().or(file.and_then(Path::parent));
-        let restored = self.run(file, config, name).await;
-        restored.map_err(|failure| Cache::name_object(failure, place.unwrap_or(Path::new(""))))
-    }
-
-    async fn run(
-        &self,
-        file: Option<&Path>,
-        config: &Config,
-        name: Name,
-    ) -> Result<String, Failure> {
         let stage = restore::begin(config, &self.options)?;
         let target = match (self.at, self.revision) {
             (Some(time_ms), _) => RestoreTarget::Time(time_ms),
             (_, Some(revision)) => RestoreTarget::Revision(revision),
             (None, None) => RestoreTarget::End,
         };
-        let mut moment = None;
-        let (path, _cache) = match (&self.archive, file) {
-            (Some(archive), _) => {
-                let (point, cache) = archive::find(archive, &self.bucket, target).await?;
-                (moment.insert(point).snapshot.clone(), cache)
-            }
-            (None, Some(file)) => self.bucket.local_file(file).await?,
-            (None, None) => unreachable!("clap requires a file or --archive"),
-        };
-        let file = BackupFile::open(&path)?;
         let mut options = self.options.clone();
-        if let Some(moment) = moment.as_ref()
-            && !self.keep_revision
-            && options.bump_revision == 0
-        {
-            options.bump_revision = default_bump(moment)?;
-            options.mark_compacted = true;
-        }
-        let restored = restore::restore(&file, moment.as_ref(), stage.config(), &options)?;
+        let mut point = None;
+        let backup;
+        let file = if let Some(archive) = &self.archive {
+            let incarnation = self.incarnation.as_deref();
+            let choice = Choice { incarnation, target, salvage: self.salvage };
+            let found = archive::find(archive, &self.bucket, choice).await?;
+            if !self.keep_revision && options.bump_revision == 0 {
+                options.bump_revision = default_bump(&found);
+                options.mark_compacted = true;
+            }
+            point = Some(found.point);
+            &point.as_ref().expect("it was just set").snapshot
+        } else {
+            backup = self.bucket.open_backup(file.expect("clap requires one or --archive")).await?;
+            &backup
+        };
+        let restored = restore::restore(file, point.as_ref(), stage.config(), &options)?;
         stage.commit()?;
         // etcdutl does the same silently.
         if options.bump_revision == 0 && name == Name::Coredctl {
@@ -321,21 +317,21 @@ impl Source {
         }
         let cluster = restored.cluster;
         let member = restored.member;
-        let at = match (moment, options.bump_revision) {
+        let at = match (point, options.bump_revision) {
             (None, _) => String::new(),
-            (Some(moment), 0) => format!("revision {}, ", moment.revision),
-            (Some(moment), bump) => format!("revision {}, raised by {bump}, ", moment.revision),
+            (Some(point), 0) => format!("revision {}, ", point.revision),
+            (Some(point), bump) => format!("revision {}, raised by {bump}, ", point.revision),
         };
         let auth = if restored.is_auth_enabled { "enabled" } else { "disabled" };
         Ok(format!("{at}cluster {cluster:x}, member {member:x}, authentication {auth}"))
     }
 }
 
-/// A bump that takes `point` beyond the archive's end, even if the source was recovered in between.
+/// A bump that takes the point beyond the archive's end, even if the source was restored in between.
 /// It does not change while the archive grows, so all members get the same.
-fn default_bump(point: &RestorePoint) -> Result<u64, Failure> {
-    let bumps = 1 + point.archive_end()? / DEFAULT_BUMP - point.revision / DEFAULT_BUMP;
-    Ok(bumps.saturating_mul(DEFAULT_BUMP).cast_unsigned())
+fn default_bump(found: &Found) -> u64 {
+    let bumps = 1 + found.highest_revision / DEFAULT_BUMP - found.point.revision / DEFAULT_BUMP;
+    bumps.saturating_mul(DEFAULT_BUMP).cast_unsigned()
 }
 
 fn time_ms(text: &str) -> Result<i64, String> {

@@ -1,7 +1,5 @@
 //! `snapshot status`: verifies a backup and shows its revision, key count and size.
 
-use std::path::Path;
-
 use cored_store::types::Revision;
 
 use super::etcd;
@@ -28,12 +26,12 @@ pub struct Status {
 }
 
 /// Reads and verifies the backup at `path`. A missing checksum is not an error.
-pub fn status(path: &Path) -> Result<Status, Failure> {
-    let file = BackupFile::open(path)?;
+pub fn status(file: &BackupFile) -> Result<Status, Failure> {
+    let path = &file.path;
     // This verifies the checksum.
     file.digest(true)?;
     match file.kind {
-        Kind::Etcd => of_etcd(&file).map_err(Failure::etcd(path)),
+        Kind::Etcd => of_etcd(file).map_err(Failure::etcd(path)),
         Kind::Own => {
             let snapshot = file.own()?;
             let hash = snapshot.check().and_then(|()| Ok(snapshot.hash_kv()?));
@@ -98,6 +96,8 @@ impl Status {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
     fn status_of_an_etcd_backup_matches_etcdutl() {
         let path =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../disk/src/backup/fixtures/etcd-3.7.snap");
-        let status = status(&path).expect("a valid file");
+        let status = status(&BackupFile::open(&path).expect("a backup")).expect("a valid file");
         let show = |format| status.show(format).expect("a supported format");
         assert_eq!(show(Format::Simple), "6974e2ab, 21, 13, 41 kB, 3.7.0\n");
     }

@@ -16,9 +16,13 @@ pub fn verify(path: &Path, wal_dir: Option<&Path>) -> Result<String, Failure> {
     if path.is_dir() {
         return Ok(data_directory(path, wal_dir)?.to_string());
     }
-    let file = BackupFile::open(path)?;
+    backup(&BackupFile::open(path)?)
+}
+
+/// Like [`verify`], for a backup that is open.
+pub fn backup(file: &BackupFile) -> Result<String, Failure> {
     let summary =
-        status(path)?.show(Format::Simple).expect("the simple format is always supported");
+        status(file)?.show(Format::Simple).expect("the simple format is always supported");
     let checksum = if file.has_checksum() { "its checksum is valid" } else { "it has no checksum" };
     Ok(format!("{summary}intact, {checksum}\n"))
 }

@@ -1,6 +1,7 @@
 //! The archiver, and someone who can write to its directory. The names of the objects are opaque, except
 //! that they may have a number and an extension.
 
+use std::cell::OnceCell;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -15,6 +16,8 @@ pub const SNAPSHOT_INTERVAL_MS: u64 = 4000;
 
 pub struct Archiver {
     pub directory: PathBuf,
+    /// The subdirectory of the first cluster that was archived. An impostor may get another.
+    incarnation: OnceCell<String>,
     ports: Vec<u16>,
     process: Option<Process>,
     earlier_log: String,
@@ -22,7 +25,13 @@ pub struct Archiver {
 
 impl Archiver {
     pub fn new(directory: PathBuf, ports: Vec<u16>) -> Archiver {
-        Archiver { directory, ports, process: None, earlier_log: String::new() }
+        Archiver {
+            directory,
+            incarnation: OnceCell::new(),
+            ports,
+            process: None,
+            earlier_log: String::new(),
+        }
     }
 
     pub fn start(&mut self) {
@@ -52,7 +61,16 @@ impl Archiver {
 
     /// The last revision that the archive can restore.
     pub fn end(&self) -> Option<i64> {
-        last_revision(&ctl::output(coredctl().args(["archive", "list"]).arg(&self.directory)).ok()?)
+        if self.incarnation.get().is_none() {
+            self.incarnation.set(only_incarnation(&self.directory)?).expect("it was not set");
+        }
+        let mut list = coredctl();
+        list.args(["archive", "list", "--incarnation", self.incarnation()]).arg(&self.directory);
+        last_revision(&ctl::output(&mut list).ok()?)
+    }
+
+    pub fn incarnation(&self) -> &str {
+        self.incarnation.get().expect("the archiver has caught up before")
     }
 
     pub fn log(&self) -> String {
@@ -66,6 +84,11 @@ impl Archiver {
         let _paused = self.process.as_ref().filter(|_| is_running).map(Paused::new);
         copy_directory(&self.directory, path);
     }
+}
+
+fn only_incarnation(archive: &Path) -> Option<String> {
+    let mut entries = fs::read_dir(archive).ok()?.flatten();
+    entries.find(|entry| entry.path().is_dir())?.file_name().into_string().ok()
 }
 
 /// The end of the last line `restores  revisions A to B, …`.
@@ -94,11 +117,13 @@ impl World {
 
     /// Changes `count` copies of the archive, each in one way. `other` is another cluster's archive.
     pub fn tamper_with_archive(&mut self, count: usize, other: &Path) {
+        let other = other.join(only_incarnation(other).expect("an archive"));
         for _ in 0..count {
             let directory = common::directory();
             let copy = directory.path().join("archive");
             self.archiver.copy_to(&copy);
-            let kind = tamper(&mut self.random, &copy, other, self.history.revision);
+            let chain = copy.join(self.archiver.incarnation());
+            let kind = tamper(&mut self.random, &chain, &other, self.history.revision);
             if let Ok(revision) = self.check_restore(&copy, &format!("an archive with {kind}")) {
                 println!("      it verifies up to revision {revision}");
             }
@@ -107,11 +132,13 @@ impl World {
 
     /// Returns the revision that `verify` promises, or its error. Checks that promise.
     fn check_restore(&mut self, archive: &Path, what: &str) -> Result<i64, String> {
-        let output = ctl::output(coredctl().args(["archive", "verify"]).arg(archive))?;
+        let incarnation = format!("--incarnation={}", self.archiver.incarnation());
+        let output =
+            ctl::output(coredctl().args(["archive", "verify", &incarnation]).arg(archive))?;
         let revision = last_revision(&output).expect("`verify` prints what can be restored");
         let mut host = Host::new([&self.flags[..], &self.founder].concat());
         let mut restore = coredctl();
-        restore.args(["snapshot", "restore", "--lanes=2", "--archive"]).arg(archive);
+        restore.args(["snapshot", "restore", "--lanes=2", &incarnation, "--archive"]).arg(archive);
         restore.args(&self.founder).arg("--data-dir").arg(host.place.data());
         let compared = match ctl::output(&mut restore) {
             Ok(_) => {
@@ -127,7 +154,7 @@ impl World {
     }
 }
 
-/// Changes the archive, and returns the kind of change.
+/// Changes the subdirectory of an incarnation, and returns the kind of change.
 fn tamper(random: &mut Random, archive: &Path, other: &Path, revision: i64) -> &'static str {
     let names = objects(archive);
     // Rare kinds of objects are as likely as frequent ones, and the ends more likely than the middle.
@@ -143,6 +170,7 @@ fn tamper(random: &mut Random, archive: &Path, other: &Path, revision: i64) -> &
     let to = match random.index(4) {
         0 => similar[random.index(similar.len())].clone(),
         1 => next.clone(),
+        2 => renumber(last, |number| number - 1),
         _ => renumber(last, |_| revision),
     };
     let to = if to == *from { next } else { to };
@@ -172,7 +200,7 @@ fn objects(archive: &Path) -> Vec<String> {
     let entries = fs::read_dir(archive).expect("an archive").flatten();
     let files = entries.filter(|it| it.metadata().is_ok_and(|it| it.is_file() && it.len() > 0));
     let mut names: Vec<_> = files.map(|it| it.file_name().to_string_lossy().into_owned()).collect();
-    names.retain(|name| !name.starts_with("new."));
+    names.retain(|name| !name.contains('#'));
     names.sort();
     names
 }

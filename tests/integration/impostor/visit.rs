@@ -70,11 +70,7 @@ impl Visit {
         }
         let addresses = addresses[random.index(addresses.len())];
 
-        let mut events = vec![Event::Nothing, Event::RestartStandby, Event::Outrun];
-        // An archiver that is started against a restored cluster is meant to continue with it.
-        if impostor != Impostor::Restored {
-            events.push(Event::RestartArchiver);
-        }
+        let events = [Event::Nothing, Event::RestartStandby, Event::RestartArchiver, Event::Outrun];
         let is_single = matches!(addresses, Addresses::Client(_) | Addresses::ClientAndPeer(_));
         let is_strangers = impostor != Impostor::Empty && random.coin();
         Visit {
@@ -114,7 +110,7 @@ impl World {
         self.write();
         self.hold(1000, 3000);
         if visit.was_vacant {
-            // A snapshot takes a new connection, while the archiver keeps its old one.
+            // The archiver takes a snapshot, which must not come from the impostor.
             self.hold(SNAPSHOT_INTERVAL_MS, SNAPSHOT_INTERVAL_MS + 1000);
         }
         match visit.event {
@@ -259,8 +255,8 @@ impl World {
             });
         }
         self.check_standby();
-        // A download that is being checked is not yet part of the archive.
-        if has_text(&self.archiver.directory, FOREIGN_VALUE, &["new.*"]) {
+        let chain = self.archiver.directory.join(self.archiver.incarnation());
+        if has_text(&chain, FOREIGN_VALUE, &[]) {
             self.violate(Rule::NoCopyIsMixed, "the archive has keys of an impostor");
         }
     }

@@ -313,7 +313,7 @@ impl World {
         // The archiver polls the users, so a later revision could otherwise be archived first.
         self.wait_until("the archive has the new user", |world| {
             world.archiver.supervise();
-            has_text(&world.archiver.directory, &name, &["new.*"])
+            has_text(&world.archiver.directory, &name, &["*#*", "*.snapshot"])
         });
     }
 

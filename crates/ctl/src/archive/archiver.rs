@@ -1,111 +1,195 @@
-//! Keeps a [feed](cored_follow::feed) running into a directory, and decides which cluster may continue
-//! the archive.
+//! Chooses the cluster to archive, and keeps a [feed](cored_follow::feed) from it running into its chain.
 //!
-//! A write error exits the process, since the state of the disk is unknown. The next run resumes after
-//! the last valid record.
+//! One process archives one incarnation. It exits when it cannot go on, and its supervisor starts the
+//! next one, which chooses again.
 
 use std::convert::Infallible;
-use std::pin::Pin;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use cored_client::ClusterIdentity;
 use cored_client::revisions::{self, latest_revision};
-use cored_follow::feed::{Downloads, Feed, Session as _, Work};
+use cored_follow::feed::{self, Feed, Session as _, Sink as _, Work};
 use cored_follow::{Error, all};
 use cored_proto::etcdserverpb::StatusRequest;
+use cored_store::types::Revision;
 use futures_lite::future::or;
 use tokio::time::{Instant, sleep};
 
-use super::directory::Directory;
-use super::recorder::{Recorder, Schedule, Storage};
+use super::chain::{self, Chain};
+use super::recorder::Recorder;
 use super::report::Freshness;
+use super::search;
+use super::target::RestoreTarget;
+use super::upload::{self, Queue, Schedule};
+use crate::bucket::{Bucket, Cache};
 use crate::client::{Client, Error as CallError};
 use crate::failure::Failure;
 use crate::print::{Outcome, Printer};
+use crate::process;
 use crate::source::{Source, is_transient};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub struct Archiver<'a> {
-    source: Source,
-    recorder: Recorder,
-    downloads: Rc<Downloads<crate::source::SavedSnapshot>>,
-    freshness: &'a Freshness,
-    out: Printer,
-    /// Whether the last feed was opened, and whether any was.
-    is_connected: bool,
-    has_connected: bool,
+/// How long a stopping archiver keeps uploading. Kubernetes kills it after 30 s.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Archives until the process is interrupted. Fails if it then cannot upload everything.
+pub async fn run(
+    bucket: &Bucket,
+    schedule: Schedule,
+    client: &Rc<Client>,
+    freshness: &Freshness,
+    out: &Printer,
+) -> Outcome {
+    let mut stopped = pin!(process::stopped());
+    let interrupted = async { stopped.as_mut().await.map(|()| None) };
+    let opened = async { open_chain(bucket, client).await.map(Some) };
+    let Some(chain) = or(interrupted, opened).await? else { return Ok(()) };
+    client.pin().set(chain.source);
+
+    let cache = Cache::create()?;
+    let (queue, uploads) = upload::start(chain.clone(), schedule, out.clone());
+    let mut uploads = pin!(uploads);
+    let mut archiver = Archiver {
+        source: Source::new(Rc::clone(client), Some(cache.path().join("new.snapshot"))),
+        chain,
+        schedule,
+        queue: &queue,
+        recorder: None,
+        freshness,
+        out,
+        is_connected: false,
+    };
+    // The uploads are polled first, because a busy source could starve them.
+    let failed = async { Err(uploads.as_mut().await.expect_err("the queue is open")) };
+    let archived = or(stopped, async { match archiver.archive().await? {} });
+    let outcome = or(failed, async { Ok(archived.await) }).await?;
+    archiver.disconnect()?;
+    if outcome.is_ok() && archiver.recorder.is_none() {
+        eprintln!(
+            "Warning: the latest changes are not archived, because they have no snapshot yet"
+        );
+    }
+    drop(archiver);
+    drop(queue);
+
+    let timed_out = async {
+        if let Err(failure) = &outcome {
+            // The queue may have the only copy of the last writes.
+            sleep(FLUSH_TIMEOUT).await;
+            eprintln!("Warning: {failure}; exiting once the last files are uploaded");
+            process::stopped().await?;
+        }
+        sleep(FLUSH_TIMEOUT).await;
+        Err(Failure::Rejected("the last files were not uploaded".into()))
+    };
+    or(uploads, timed_out).await?;
+    outcome
 }
 
-impl<'a> Archiver<'a> {
-    /// Resumes the archive in `directory`, or begins one at the source's latest revision.
-    pub async fn open(
-        directory: Directory,
-        storage: Storage,
-        schedule: Schedule,
-        client: Rc<Client>,
-        freshness: &'a Freshness,
-        out: Printer,
-    ) -> Result<Archiver<'a>, Failure> {
-        let source = Source::new(Rc::clone(&client), Some(directory.new_snapshot()));
-        let recorder = if directory.files()?.has_changes() {
-            Recorder::resume(directory, storage, schedule, out.clone())?
-        } else {
-            let latest = latest_revision(&client).await?.revision;
-            Recorder::create(directory, storage, schedule, out.clone(), client.pin().get(), latest)?
-        };
-        client.pin().set(recorder.clusters().source);
-        Ok(Archiver {
-            source,
-            recorder,
-            downloads: Rc::default(),
-            freshness,
-            out,
-            is_connected: false,
-            has_connected: false,
-        })
+/// Checks the store, and returns the chain of the cluster to archive.
+async fn open_chain<'a>(bucket: &'a Bucket, client: &Client) -> Result<Chain<'a>, Failure> {
+    let chains = chain::list(bucket).await?;
+    // A new chain must not get another key than the others.
+    if let Some(latest) = chains.last()
+        && let Some(number) = latest.changes.last()
+        && let Err(failure @ Failure::Rejected(_)) = latest.read(*number).await
+    {
+        return Err(failure);
     }
-
-    /// Archives until `stopped` completes.
-    pub async fn run(&mut self, stopped: Pin<&mut impl Future<Output = Outcome>>) -> Outcome {
-        let outcome = or(stopped, async { match self.archive().await? {} }).await;
-        // Persist what was received, whatever the reason for stopping.
-        self.recorder.persist()?;
-        outcome
+    let probe = b"An archive of coredctl.\n";
+    if bucket.create("probe", probe).await? && bucket.create("probe", probe).await? {
+        let why = "ignores If-None-Match, so two archivers could corrupt the archive";
+        return Err(Failure::Rejected(format!("the store of {} {why}", bucket.url)));
     }
+    // Tests the permission to read.
+    bucket.has("probe").await?;
 
+    let source = choose_source(client, &chains).await?;
+    let known = chains.into_iter().find(|chain| chain.source == source);
+    Ok(known.unwrap_or_else(|| Chain::new(bucket, source)))
+}
+
+/// Waits for the cluster that responds at most of the endpoints. Fewer suffice for one that is in the
+/// archive already, or if that is empty.
+async fn choose_source(client: &Client, chains: &[Chain<'_>]) -> Result<ClusterIdentity, Failure> {
+    let mut attempts = 0u64;
+    loop {
+        let found = identify(client).await;
+        let known = chains.iter().map(|chain| chain.source).rfind(|it| found.contains(it));
+        let first = if chains.is_empty() { found.first().copied() } else { None };
+        if let Some(source) = majority(client, &found).or(known).or(first) {
+            return Ok(source);
+        }
+        // This waits for a member that is starting, and tells why none responds.
+        if let Err(error) = latest_revision(&Client::new(client.settings().clone())).await
+            && (error.is_rejection() || chains.is_empty())
+        {
+            return Err(error.into());
+        }
+        // A cluster that has just started is no reason for a warning.
+        if attempts == 1 {
+            eprintln!("Warning: waiting for one incarnation to respond at most of the endpoints");
+        }
+        attempts += 1;
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// The cluster at each endpoint that responds. A starting cored does not know its incarnation yet.
+async fn identify(client: &Client) -> Vec<ClusterIdentity> {
+    let ask = async |endpoint: &String| {
+        let member = client.only(endpoint);
+        let is_etcd = member.probe(&StatusRequest {}).await.ok()?.cored_version.is_empty();
+        let identity = member.pin().get();
+        if is_etcd || identity.incarnation != 0 { Some(identity) } else { None }
+    };
+    all(client.settings().endpoints.iter().map(&ask)).await.into_iter().flatten().collect()
+}
+
+fn majority(client: &Client, found: &[ClusterIdentity]) -> Option<ClusterIdentity> {
+    let count = |it: &ClusterIdentity| found.iter().filter(|other| *other == it).count();
+    found.iter().copied().find(|it| 2 * count(it) > client.settings().endpoints.len())
+}
+
+struct Archiver<'a> {
+    source: Source,
+    /// As it was at the start.
+    chain: Chain<'a>,
+    schedule: Schedule,
+    queue: &'a Queue,
+    /// `None` if the next feed must begin a run.
+    recorder: Option<Recorder<'a>>,
+    freshness: &'a Freshness,
+    out: &'a Printer,
+    /// Whether the last feed has completed a poll.
+    is_connected: bool,
+}
+
+impl Archiver<'_> {
     async fn archive(&mut self) -> Result<Infallible, Failure> {
+        self.resume().await?;
         let mut last_warning = String::new();
         loop {
-            let Err(error) = self.follow().await else { continue };
+            let Err(error) = self.follow().await;
             let was_connected = std::mem::take(&mut self.is_connected);
-            self.recorder.persist()?;
-            let is_foreign = matches!(error, Error::Source(CallError::OtherCluster { .. }));
             // A watch is canceled when its token is outdated. If the user has lost its permissions, the
             // next feed finds that out.
             let is_canceled = matches!(error, Error::Revisions(revisions::Error::Ended(_)));
+            let is_foreign = matches!(error, Error::Source(CallError::OtherCluster { .. }));
             if let Error::Compacted(text) = &error {
-                let client = &self.source.client;
-                let latest = latest_revision(client).await?.revision;
                 eprintln!("Warning: {text}. The archive has a gap there");
-                self.downloads = Rc::default();
-                self.recorder.skip_to(client.pin().get(), latest)?;
+                self.disconnect()?;
+                self.recorder = None;
             } else if is_transient(&error) || is_foreign || is_canceled {
+                self.disconnect()?;
+                let client = &self.source.client;
                 if was_connected {
                     last_warning.clear();
-                } else if let Some(successor) = self.find_successor().await {
-                    if !self.recorder.clusters().source.admits(successor) {
-                        eprintln!(
-                            "Warning: the source has a successor. The archive continues with {successor}"
-                        );
-                    }
-                    self.downloads = Rc::default();
-                    self.source.client.pin().set(successor);
-                    continue;
-                }
-                if is_foreign && !is_transient(&error) && !self.has_connected {
-                    return Err(needs_new_archive(&error));
+                } else if let Some(found) = majority(client, &identify(client).await) {
+                    self.check_is_source(found)?;
                 }
                 let warning = Failure::from(error);
                 let warning = warning.advice().unwrap_or_else(|| warning.to_string());
@@ -117,79 +201,94 @@ impl<'a> Archiver<'a> {
                     sleep(RETRY_DELAY).await;
                 }
             } else if let Error::Diverged(_) = error {
-                return Err(needs_new_archive(&error));
+                let text = format!("the archive needs a new directory or prefix: {error}");
+                return Err(Failure::Rejected(text));
             } else {
                 if let Error::Source(_) = error
-                    && self.has_connected
+                    && let Some(recorder) = &mut self.recorder
                 {
                     // Authentication was enabled, or the archiver's user has lost its role.
-                    self.recorder.note_users_changed()?;
+                    recorder.note_users_changed();
                 }
                 return Err(error.into());
             }
         }
     }
 
-    /// Runs one feed until it fails, or until its source first states an incarnation ID, as after an
-    /// upgrade. The next feed records that.
-    async fn follow(&mut self) -> Result<(), Error> {
+    /// Continues the last run, if its end can be restored.
+    async fn resume(&mut self) -> Outcome {
+        let Archiver { chain, queue, schedule, .. } = self;
+        if let Some(number) = chain.changes.last()
+            && let Ok(last) = chain.read(*number).await
+        {
+            queue.last_revision.set(last.last);
+        }
+        let Some((latest, saved)) = chain.snapshots.last_key_value() else { return Ok(()) };
+        match search::find(chain, RestoreTarget::End, false).await {
+            Ok(point) => {
+                // A snapshot is due if the clock was set back, or if the latest one is corrupt.
+                let age = match saved.elapsed() {
+                    Ok(age) if point.name == *latest => age,
+                    _ => Duration::MAX,
+                };
+                self.recorder = Some(Recorder::resume(queue, schedule.snapshot_every, point, age)?);
+            }
+            Err(
+                failure @ (Failure::Bucket { .. } | Failure::File { .. } | Failure::Newer { .. }),
+            ) => {
+                return Err(failure);
+            }
+            Err(failure) => eprintln!("Warning: {failure}. Saving a new snapshot"),
+        }
+        Ok(())
+    }
+
+    /// Runs one feed until it fails.
+    async fn follow(&mut self) -> Result<Infallible, Error> {
+        let Archiver { queue, schedule, .. } = *self;
         let session = self.source.connect().await?;
-        let mut feed = Feed::open(session, Rc::clone(&self.downloads), &mut self.recorder).await?;
-        self.recorder.note_source(feed.source().identity(), feed.opened_at.0)?;
-        self.has_connected = true;
+        let latest = feed::latest(&session, Revision(queue.last_revision.get())).await?;
+        // The pin of an etcd also admits a cored with its cluster ID.
+        self.check_is_source(session.identity())?;
+        let begin = || Recorder::begin(queue, schedule.snapshot_every, self.chain.source, latest);
+        let recorder = self.recorder.get_or_insert_with(begin);
+        let mut feed = Feed::open(session, Rc::default(), recorder).await?;
+        recorder.note_connected(feed.opened_at);
         loop {
             let work = feed.wait().await?;
             if let Work::Poll = work {
-                // The poll may wait for a source that has fallen silent.
-                self.recorder.tick()?;
+                recorder.before_poll()?;
             }
             let began = Instant::now();
-            let Some(polled) = feed.perform(work, &mut self.recorder).await? else { continue };
+            let Some(polled) = feed.perform(work, recorder).await? else { continue };
             if !std::mem::replace(&mut self.is_connected, true) {
-                let next = self.recorder.last() + 1;
+                let next = recorder.revision().0 + 1;
                 self.out.line_now(format_args!("Archiving from revision {next}"))?;
             }
-            self.recorder.note_poll(&polled)?;
+            recorder.after_poll(&polled)?;
             self.freshness.note_source(polled.latest.0, began);
-            if let Some(revision) = self.recorder.restorable() {
+            if let Some(revision) = recorder.restorable() {
                 self.freshness.note_restorable(revision);
-            }
-            if feed.source().identity() != self.recorder.clusters().source {
-                return Ok(());
             }
         }
     }
 
-    /// Returns the cluster that has taken the source's place, if it may continue the archive. It must
-    /// have been restored from this archive, or have been recovered or copied from its source. It must
-    /// also have most of the endpoints, because the silence of the others proves nothing.
-    async fn find_successor(&self) -> Option<ClusterIdentity> {
-        let client = &self.source.client;
-        let clusters = self.recorder.clusters();
-        let ask = async |endpoint: &String| {
-            let member = client.only(endpoint);
-            let status = member.probe(&StatusRequest {}).await.ok()?;
-            let origin = ClusterIdentity {
-                cluster_id: status.cored_origin_cluster,
-                incarnation: status.cored_origin_incarnation,
-            };
-            let identity = member.pin().get();
-            // A restore copies `first` exactly, also if that has no incarnation ID.
-            let continues = origin == clusters.first || clusters.source.admits(origin);
-            // The source itself can return before a feed from its successor has been opened.
-            let is_source = clusters.source.admits(identity);
-            let may_continue = is_source || origin.cluster_id != 0 && continues;
-            let is_new = client.pin().get().contradicts(identity);
-            if may_continue && is_new { Some(identity) } else { None }
-        };
-        let found = all(client.settings().endpoints.iter().map(&ask)).await;
-        let has_majority = |it: &&Option<ClusterIdentity>| {
-            2 * found.iter().filter(|other| other == it).count() > found.len()
-        };
-        *found.iter().find(has_majority)?
+    /// Queues what was received, whatever the reason for the end of the feed.
+    fn disconnect(&mut self) -> Outcome {
+        if let Some(recorder) = self.recorder.take() {
+            self.recorder = recorder.disconnect()?;
+        }
+        Ok(())
     }
-}
 
-fn needs_new_archive(error: &Error) -> Failure {
-    Failure::Rejected(format!("the archive needs a new directory or prefix: {error}"))
+    fn check_is_source(&self, found: ClusterIdentity) -> Outcome {
+        let source = self.chain.source;
+        if found == source {
+            return Ok(());
+        }
+        Err(Failure::Rejected(format!(
+            "another cluster has taken the place of {source}: {found}. The next archiver gives it \
+             its own subdirectory"
+        )))
+    }
 }

@@ -1,114 +1,216 @@
-//! What makes an archive's files one history. Their names prove nothing: whoever can write to a bucket
-//! can copy, rename and delete objects, even encrypted ones.
+//! The objects of an archive. Each incarnation of the source has a subdirectory with one *chain*:
 //!
 //! ```text
-//! 0.changes ◀── 8.changes ◀── 20.changes      each has a link: its clusters, its own name, and the
-//!                  │              │           SHA-256 of its predecessor
-//!                  ▼              ▼
-//!               1.users ◀───── 2.users        likewise. A change file names the latest one so far
-//!                  │
-//!                  ▼
-//!              7.snapshot                     an ordinary backup, so a users file names its SHA-256
+//! CLUSTER-INCARNATION/   1.changes ◀── 2.changes ◀── 3.changes     4.changes ◀── 5.changes
+//!                            │                           │             │
+//!                        1-7.snapshot               2-90.snapshot  4-500.snapshot
 //! ```
 //!
-//! Only the removal of the latest or the oldest files cannot be noticed. What is left is then an
-//! archive that ends earlier or begins later. The files of 0.5 have no links, and are accepted only
-//! before those that have one.
+//! Names prove nothing: whoever can write to a bucket can copy, rename and delete objects, even
+//! encrypted ones. So each change file states its source, its number and the SHA-256 of its predecessor,
+//! and a snapshot counts only if a change file has its SHA-256.
+//!
+//! Linked files are a *run*. The archiver links a file only if it has verified that its source has the
+//! keys of the run so far, and otherwise begins a new run, with a snapshot. A restore reads one run,
+//! so it has one history, even if two forks of the source share an identity.
+//!
+//! Only the removal of snapshots, or of the latest or the oldest change files, cannot be noticed. What is
+//! left is then an archive with fewer points.
 
-use std::io::ErrorKind;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
-use super::changes::{ChangeFile, Kind};
-use super::directory::Files;
-use super::link::{NO_HASH, Reference, hash};
+use cored_client::ClusterIdentity;
+use cored_store::types::Revision;
+use futures_util::{Stream, StreamExt as _, stream};
+
+use super::changes::{ChangeFile, Hash, SnapshotName};
+use crate::bucket::Bucket;
 use crate::failure::Failure;
-use crate::file::BackupFile;
-use crate::print::Outcome;
+use crate::file::{self, BackupFile};
+use crate::progress::Progress;
 
-impl ChangeFile {
-    /// Fails unless this file was written directly after `previous`.
-    pub fn check_follows(&self, previous: &ChangeFile) -> Outcome {
-        let follows = match self.link {
-            Some(link) => link.previous == previous.hash(),
-            None => previous.link.is_none(),
+/// Most objects are small, so their round trips take longer than their bytes.
+pub const DOWNLOADS_MAX: usize = 16;
+
+/// The names in the subdirectory of one incarnation. An archiver may be adding others.
+#[derive(Clone)]
+pub struct Chain<'a> {
+    pub bucket: &'a Bucket,
+    pub source: ClusterIdentity,
+    /// The numbers of the change files.
+    pub changes: BTreeSet<i64>,
+    /// When each snapshot was saved. All times here are by the clock of the store.
+    pub snapshots: BTreeMap<SnapshotName, SystemTime>,
+    /// When the last object was written.
+    pub written: SystemTime,
+}
+
+/// Lists the chains, the most recently written one last. Unrelated objects are ignored.
+pub async fn list(bucket: &Bucket) -> Result<Vec<Chain<'_>>, Failure> {
+    let mut chains = BTreeMap::new();
+    for (name, time) in bucket.list(|directory| parse_source(directory).is_some()).await? {
+        let Some((directory, name)) = name.split_once('/') else {
+            if name.split_once('.').is_some_and(|(number, _)| parse_number(number).is_some()) {
+                let why = "it is an archive of 0.6 or earlier, or only a subdirectory of an archive. \
+                    Restore an old archive with coredctl 0.6, and archive to a new directory or prefix";
+                return Err(Failure::Newer { path: bucket.url.clone().into(), why: why.into() });
+            }
+            continue;
         };
-        if follows {
-            return Ok(());
+        let Some(source) = parse_source(directory) else { continue };
+        let chain = chains.entry(directory.to_owned()).or_insert(Chain::new(bucket, source));
+        if let Some(number) = name.strip_suffix(".changes").and_then(parse_number) {
+            chain.changes.insert(number);
+        } else if let Some(name) = parse_snapshot(name) {
+            chain.snapshots.insert(name, time);
+        } else {
+            continue;
         }
-        let name = previous.path.file_name().unwrap_or_default().display();
-        Err(Failure::corrupt(
-            &self.path,
-            format!("it does not follow {name}: a file is missing or replaced"),
-        ))
+        chain.written = chain.written.max(time);
+    }
+    let mut chains: Vec<Chain<'_>> = chains.into_values().collect();
+    chains.retain(|chain| !chain.changes.is_empty() || !chain.snapshots.is_empty());
+    chains.sort_by_key(|chain| chain.written);
+    Ok(chains)
+}
+
+/// The objects that are not needed to restore to `keep` before the latest snapshot: the older ones of
+/// the chain of `source`, and other chains as a whole.
+///
+/// The time between two snapshots counts as `interval` at most. A clock that jumps ahead, or an
+/// archiver that was stopped for long, thus expires no more than one snapshot.
+pub fn expired(
+    chains: &[Chain<'_>],
+    source: ClusterIdentity,
+    keep: Duration,
+    interval: Duration,
+) -> Vec<String> {
+    let mut times: Vec<_> = chains.iter().flat_map(|it| it.snapshots.values().copied()).collect();
+    times.sort_unstable();
+    let Some(mut oldest) = times.pop() else { return Vec::new() };
+    let mut age = Duration::ZERO;
+    while age < keep {
+        let Some(earlier) = times.pop() else { return Vec::new() };
+        age += oldest.duration_since(earlier).unwrap_or_default().min(interval);
+        oldest = earlier;
+    }
+    let mut expired = Vec::new();
+    for chain in chains {
+        let mut first_kept = 0;
+        if chain.source == source {
+            for (name, _) in chain.snapshots.iter().take_while(|(_, saved)| **saved <= oldest) {
+                first_kept = name.number;
+            }
+        } else if chain.written < oldest {
+            first_kept = i64::MAX;
+        }
+        // Snapshots go first, so that an interrupted deletion leaves none without its changes.
+        let snapshots = chain.snapshots.keys().take_while(|name| name.number < first_kept);
+        expired.extend(snapshots.map(|name| chain.snapshot_object(*name)));
+        expired.extend(chain.changes.range(..first_kept).map(|it| chain.changes_object(*it)));
+    }
+    expired
+}
+
+impl<'a> Chain<'a> {
+    pub fn new(bucket: &'a Bucket, source: ClusterIdentity) -> Chain<'a> {
+        let written = SystemTime::UNIX_EPOCH;
+        Chain { bucket, source, changes: BTreeSet::new(), snapshots: BTreeMap::new(), written }
     }
 
-    /// The latest users file that existed when this change file was written, if any did.
-    pub fn latest_users(&self) -> Option<Reference> {
-        let last = self.records().filter(|record| record.kind == Kind::LatestUsers).last()?;
-        Reference::decode(last.content)
+    /// The name of the subdirectory, and the value of `--incarnation`.
+    pub fn name(&self) -> String {
+        directory_of(self.source)
+    }
+
+    pub fn changes_object(&self, number: i64) -> String {
+        format!("{}/{number:019}.changes", self.name())
+    }
+
+    pub fn snapshot_object(&self, name: SnapshotName) -> String {
+        format!("{}/{:019}-{:019}.snapshot", self.name(), name.number, name.revision)
+    }
+
+    /// The number of the last change file that is known to have existed, or 0.
+    pub fn last_number(&self) -> i64 {
+        let of_snapshot = self.snapshots.keys().next_back().map_or(0, |name| name.number);
+        of_snapshot.max(self.changes.last().copied().unwrap_or(0))
+    }
+
+    /// Reads the change files from the number `first` on. The caller must check their links.
+    pub fn read_from(&self, first: i64) -> impl Stream<Item = Result<ChangeFile, Failure>> {
+        let last = self.last_number();
+        let mut progress = Progress::new(format!("Reading {}", self.bucket.url));
+        let files = stream::iter(first..=last).map(|number| self.read(number));
+        files.buffered(DOWNLOADS_MAX).zip(stream::iter(first..)).map(move |(file, number)| {
+            progress.show(format_args!("file {number} of {last}"));
+            file
+        })
+    }
+
+    pub async fn read(&self, number: i64) -> Result<ChangeFile, Failure> {
+        let (path, bytes) = self.fetch(&self.changes_object(number)).await?;
+        let file = ChangeFile::decode(path, bytes)?;
+        if file.source != self.source || file.number != number {
+            return Err(Failure::corrupt(file.path, "it was written under another name"));
+        }
+        Ok(file)
+    }
+
+    /// Reads a snapshot, and verifies its content. `checksum` is that of its reference, if it has one.
+    pub async fn read_snapshot(
+        &self,
+        name: SnapshotName,
+        checksum: Option<Hash>,
+    ) -> Result<BackupFile, Failure> {
+        let (path, bytes) = self.fetch(&self.snapshot_object(name)).await?;
+        let file = BackupFile::of(path, bytes)?;
+        file.digest(true)?;
+        if !file.has_checksum()
+            || checksum.is_some() && file.checksum() != checksum
+            || file.backup()?.revision.0 != name.revision
+        {
+            return Err(Failure::corrupt(file.path, "it is not the snapshot that was saved"));
+        }
+        Ok(file)
+    }
+
+    /// The error for a snapshot to which its run has no reference.
+    pub fn unreferenced(&self, name: SnapshotName) -> Failure {
+        let url = self.bucket.url_of(&self.snapshot_object(name));
+        Failure::corrupt(url, "no change file refers to it")
+    }
+
+    async fn fetch(&self, object: &str) -> Result<(PathBuf, bytes::Bytes), Failure> {
+        let path = PathBuf::from(self.bucket.url_of(object));
+        let Some(file) = self.bucket.fetch(object).await? else {
+            return Err(Failure::corrupt(path, "it is missing"));
+        };
+        let bytes = file::map(&file).map_err(Failure::file(&path))?;
+        Ok((path, bytes))
     }
 }
 
-impl Files {
-    /// Fails unless the users that `changes` has seen are still there, or have expired.
-    pub fn check_users_of(&self, changes: &ChangeFile) -> Outcome {
-        let Some(Reference { number, hash: expected }) = changes.latest_users() else {
-            return Ok(());
-        };
-        let path = self.users_file(number);
-        match std::fs::read(&path) {
-            Ok(bytes) if hash(&bytes) == expected => Ok(()),
-            Ok(_) => Err(Failure::corrupt(&path, "it is not the file that the changes refer to")),
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(Failure::file(&path)(error)),
-            Err(_) if self.users.first().is_some_and(|oldest| number < *oldest) => Ok(()),
-            Err(_) => Err(Failure::corrupt(&path, "it is missing")),
-        }
-    }
+fn directory_of(source: ClusterIdentity) -> String {
+    format!("{:016x}-{:016x}", source.cluster_id, source.incarnation)
+}
 
-    /// Fails unless this archive has saved `snapshot` at `revision`, and has all users files since. The
-    /// caller must verify the snapshot's checksum. `last` is the archive's last change file.
-    pub fn check_snapshot(
-        &self,
-        revision: i64,
-        snapshot: &BackupFile,
-        last: Option<&ChangeFile>,
-    ) -> Outcome {
-        // Every snapshot of an archive has a checksum, unless it was truncated.
-        let checksum = snapshot
-            .checksum()
-            .ok_or_else(|| Failure::corrupt(&snapshot.path, "it has no checksum"))?;
-        let found = snapshot.backup()?.revision;
-        if found.0 != revision {
-            return Err(Failure::corrupt(&snapshot.path, format!("it has the revision {found}")));
-        }
-        let names_it =
-            |it: &Reference| it.number == revision && [checksum, NO_HASH].contains(&it.hash);
-        let mut has_links = last.is_some_and(|file| file.link.is_some());
-        let mut later: Option<ChangeFile> = None;
-        for number in self.users.iter().rev() {
-            let file = self.open_users(*number)?;
-            if let Some(later) = &later {
-                later.check_follows(&file)?;
-            }
-            if let Some(link) = file.link {
-                has_links = true;
-                if let Some(last) = last
-                    && last.clusters().first != link.clusters.first
-                {
-                    return Err(Failure::corrupt(
-                        &file.path,
-                        "it belongs to another archive than the changes",
-                    ));
-                }
-            }
-            if file.snapshots().any(|it| names_it(&it)) {
-                return Ok(());
-            }
-            later = Some(file);
-        }
-        if has_links {
-            Err(Failure::corrupt(&snapshot.path, "this archive has not saved it"))
-        } else {
-            Ok(())
-        }
+fn parse_source(directory: &str) -> Option<ClusterIdentity> {
+    let source = ClusterIdentity::from_metadata(directory.replace('-', "/").as_bytes())?;
+    if directory_of(source) == directory { Some(source) } else { None }
+}
+
+fn parse_snapshot(name: &str) -> Option<SnapshotName> {
+    let (number, revision) = name.strip_suffix(".snapshot")?.split_once('-')?;
+    Some(SnapshotName { number: parse_number(number)?, revision: parse_number(revision)? })
+}
+
+fn parse_number(text: &str) -> Option<i64> {
+    // A sign or another length would give an object a second name.
+    if text.len() != 19 || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
     }
+    text.parse().ok().filter(|number| *number < Revision::RESTORE_LIMIT.0)
 }

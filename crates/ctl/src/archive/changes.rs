@@ -1,22 +1,22 @@
-//! The change file format: a source's revisions in order, each with its changes and arrival time. A
-//! complete file has an end record and is immutable.
+//! The change file format: what the archiver has learned about its source in a few seconds, in order. A
+//! file is immutable, and valid only as a whole.
 //!
 //! ```text
 //! offset  size  field, little-endian
-//!      0     8  magic     "coredchg"
-//!      8     4  crc32c    over bytes 12..48; at this offset in every version
-//!     12     4  version   2; 0.5 wrote 1, without the kinds 6 to 8
-//!     16     8  cluster   ID of the source
-//!     24     8  first     the first revision
-//!     32     8  time      creation time; all times are Unix milliseconds
-//!     40     8  zero
+//!      0     8  magic        "coredchg"
+//!      8     4  crc32c       over bytes 12..48; at this offset in every version
+//!     12     4  version      3
+//!     16     8  cluster      ID of the source
+//!     24     8  first        the first revision
+//!     32     8  number       in the file's name
+//!     40     8  incarnation  ID of the source
 //!     48     …  records, without gaps:
 //!
-//!      0     4  crc32c    over the rest of the record
-//!      4     4  len       of the content
+//!      0     4  crc32c       over the rest of the record
+//!      4     4  len          of the content
 //!      8     4  kind
 //!     12     4  zero
-//!     16     8  time
+//!     16     8  time         when it was recorded; all times are Unix milliseconds
 //!     24     8  revision
 //!     32   len  content
 //! ```
@@ -26,32 +26,33 @@
 //! | 1 | a revision | one length-delimited `mvccpb.KeyValue` per change, in order; `version` 0 means a deletion |
 //! | 2 | `revision` was the source's latest at this time | |
 //! | 3 | a lease, from `revision` on | its ID and its TTL in seconds, 8 bytes each; a TTL of 0 if it has ended |
-//! | 4 | the end of the file, after `revision` | the earliest and latest record time, 8 bytes each |
-//! | 5 | users, roles and limits; only in a [file of their own](super::users) | redo records |
-//! | 6 | the first record of every file | a [`Link`] |
-//! | 7 | the latest users file so far | a [`Reference`] |
-//! | 8 | a snapshot that was saved; only in a users file | a [`Reference`] |
+//! | 4 | the last record | |
+//! | 5 | the users, roles and limits that the source had during `revision` | redo records |
+//! | 6 | the first record | the SHA-256 of the previous file, or zeros at the start of a [run](super::chain) |
+//! | 7 | they have changed, during `revision` or later | the last time at which they had not, 8 bytes |
+//! | 8 | a snapshot at `revision` | the number in its name, 8 bytes, and its SHA-256 |
 
-use std::fs::File;
-use std::io::{self, BufWriter, Write as _};
-use std::path::{Path, PathBuf};
+use std::io::Write as _;
+use std::path::PathBuf;
 
+use bytes::Bytes;
 use cored_client::ClusterIdentity;
 use cored_client::revisions::Changes;
 use cored_disk::backup::key_value;
-use cored_disk::file_system::{FileSystem as _, OsFileSystem};
 use cored_engine::request::validate;
 use cored_follow::feed::LeaseTtl;
+use cored_os::timestamp;
 use cored_store::mvcc::VersionRef;
 use cored_store::types::{LeaseId, Revision};
-use memmap2::Mmap;
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
-use super::link::{self, Clusters, Hash, Link, Name, Reference, number};
+use crate::bucket::{temporary_directory, temporary_file};
 use crate::failure::Failure;
+use crate::file;
 
 const MAGIC: &[u8; 8] = b"coredchg";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 const HEADER_BYTES: usize = 48;
 const RECORD_BYTES: usize = 32;
 
@@ -61,33 +62,84 @@ const STEP_BACK_MS: i64 = 1000;
 /// The year 10000. A later time cannot be printed.
 const TIME_LIMIT_MS: i64 = 253_402_300_800_000;
 
+/// A SHA-256.
+pub type Hash = [u8; 32];
+
+/// What the first file of a run has in place of its predecessor's hash.
+const NO_HASH: Hash = [0; 32];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Changes = 1,
     Latest = 2,
-    /// A lease's TTL.
     Lease = 3,
     End = 4,
     Users = 5,
     Link = 6,
-    LatestUsers = 7,
+    UsersChanged = 7,
     Snapshot = 8,
+}
+
+/// A point in the source's history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Moment {
+    pub revision: i64,
+    /// Milliseconds since the Unix epoch, by the archiver's clock.
+    pub time_ms: i64,
+}
+
+pub fn show_time(time_ms: i64) -> String {
+    timestamp(time_ms.clamp(0, TIME_LIMIT_MS - 1).cast_unsigned() * 1000)
+}
+
+/// What identifies a snapshot within its chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SnapshotName {
+    /// The change file that was being written when its download began. A restore reads from there on.
+    pub number: i64,
+    pub revision: i64,
+}
+
+/// The record of a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub struct Reference {
+    pub name: SnapshotName,
+    /// The snapshot was taken during this revision, and before this time.
+    pub taken: Moment,
+    pub checksum: Hash,
 }
 
 /// A record, borrowed from the mapped file.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
     pub kind: Kind,
-    /// Milliseconds since the Unix epoch.
     pub time_ms: i64,
     pub revision: i64,
     pub content: &'a [u8],
 }
 
 impl<'a> Record<'a> {
+    pub fn moment(&self) -> Moment {
+        Moment { revision: self.revision, time_ms: self.time_ms }
+    }
+
     /// The content of a lease record.
     pub fn lease(&self) -> LeaseTtl {
         LeaseTtl { id: LeaseId(number(self.content, 0)), ttl_s: number(self.content, 8) }
+    }
+
+    /// The moment after which the users have changed, according to a record that says so.
+    pub fn changed_after(&self) -> Moment {
+        Moment { revision: self.revision, time_ms: number(self.content, 0) }
+    }
+
+    pub fn reference(&self) -> Option<Reference> {
+        if self.kind != Kind::Snapshot {
+            return None;
+        }
+        let name = SnapshotName { number: number(self.content, 0), revision: self.revision };
+        let checksum = self.content.get(8..)?.try_into().ok()?;
+        Some(Reference { name, taken: self.moment(), checksum })
     }
 
     /// The encoded `mvccpb.KeyValue`s of a revision, up to the first malformed length.
@@ -118,223 +170,111 @@ impl<'a> Record<'a> {
     }
 }
 
-fn number_32(bytes: &[u8], at: usize) -> u32 {
-    let bytes = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
-    bytes.map_or(0, |bytes| u32::from_le_bytes(*bytes))
-}
-
-/// The range of revisions and times that a file covers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Extent {
+/// A change file whose records are all valid. Clones share its mapping.
+#[derive(Clone, Debug)]
+pub struct ChangeFile {
+    /// Its path or URL, for errors.
+    pub path: PathBuf,
+    pub bytes: Bytes,
+    pub source: ClusterIdentity,
+    pub number: i64,
+    pub first: i64,
     /// The last revision, or `first - 1` if the file has none.
     pub last: i64,
-    pub earliest_ms: i64,
-    pub latest_ms: i64,
-}
-
-impl Extent {
-    fn is_possible(&self, first: i64) -> bool {
-        (Revision::FIRST.0 + 1..Revision::RESTORE_LIMIT.0).contains(&first)
-            && (first - 1..Revision::RESTORE_LIMIT.0).contains(&self.last)
-            && 0 <= self.earliest_ms
-            && self.earliest_ms <= self.latest_ms
-            && self.latest_ms < TIME_LIMIT_MS
-    }
-
-    fn add(&mut self, revision: Option<i64>, time_ms: i64) {
-        self.last = revision.unwrap_or(self.last);
-        self.earliest_ms = self.earliest_ms.min(time_ms);
-        self.latest_ms = self.latest_ms.max(time_ms);
-    }
-}
-
-/// A memory-mapped change file.
-#[derive(Debug)]
-pub struct ChangeFile {
-    pub path: PathBuf,
-    map: Mmap,
-    pub first: i64,
-    /// The source's cluster ID.
-    cluster_id: u64,
-    /// `None` if 0.5 has written the file.
-    pub link: Option<Link>,
-    pub extent: Extent,
-    /// Bytes up to the end of the last valid record.
-    pub valid_bytes: u64,
+    pub created_ms: i64,
+    pub ended_ms: i64,
+    previous: Hash,
+    hash: Hash,
 }
 
 impl ChangeFile {
-    /// Maps a file. Its extent comes from the end record if `is_complete`, else from a full scan.
-    pub fn open(path: &Path, is_complete: bool) -> Result<ChangeFile, Failure> {
-        // SAFETY: the archiver only appends, except at startup, when it truncates a torn final
-        // record. If another process truncates the file, this one dies from a signal, with no other
-        // effect.
-        let map = File::open(path).and_then(|file| unsafe { Mmap::map(&file) });
-        let map = map.map_err(Failure::file(path))?;
-        let corrupt = |why: &str| Failure::corrupt(path, why);
-        if !map.starts_with(MAGIC) || map.len() < HEADER_BYTES {
+    /// Fails with [`Failure::Corrupt`] if a checksum is wrong, or if no archiver could have written
+    /// these bytes.
+    pub fn decode(path: PathBuf, bytes: Bytes) -> Result<ChangeFile, Failure> {
+        let corrupt = |why: &str| Failure::corrupt(&path, why);
+        let corrupt_at = |at: usize| corrupt(&format!("the record at {at} is corrupt"));
+        if !bytes.starts_with(MAGIC) || bytes.len() < HEADER_BYTES {
             return Err(corrupt("not a change file"));
         }
-        if number_32(&map, 8) != crc32c::crc32c(&map[12..HEADER_BYTES]) {
+        if number_32(&bytes, 8) != crc32c::crc32c(&bytes[12..HEADER_BYTES]) {
             return Err(corrupt("header checksum mismatch"));
         }
-        let version = number_32(&map, 12);
-        if version > VERSION {
-            let why = format!("it has version {version}; this release reads up to {VERSION}");
-            return Err(Failure::Newer { path: path.to_owned(), why });
+        let version = number_32(&bytes, 12);
+        if version != VERSION {
+            let why = format!("it has version {version}; this release reads only {VERSION}");
+            return Err(Failure::Newer { path, why });
         }
-        let cluster_id = number(&map, 16).cast_unsigned();
-        let mut link = None;
-        if version == VERSION {
-            let first =
-                record(&map[HEADER_BYTES..]).filter(|(record, _)| record.kind == Kind::Link);
-            link = first.and_then(|(record, _)| Link::decode(cluster_id, record.content));
-            link.ok_or_else(|| corrupt("its first record is corrupt"))?;
+        let first = number(&bytes, 24);
+        if !(Revision::FIRST.0 + 1..Revision::RESTORE_LIMIT.0).contains(&first) {
+            return Err(corrupt("its revisions are out of range"));
         }
-        let first = number(&map, 24);
-        let time_ms = number(&map, 32);
-        let extent =
-            Extent { last: first.saturating_sub(1), earliest_ms: time_ms, latest_ms: time_ms };
-        let valid_bytes = map.len() as u64;
-        let path = path.to_owned();
-        let mut file = ChangeFile { path, map, first, cluster_id, link, extent, valid_bytes };
-        if is_complete {
-            let at = file.map.len().saturating_sub(RECORD_BYTES + 16).max(HEADER_BYTES);
-            let end = record(&file.map[at..]).filter(|(record, _)| record.kind == Kind::End);
-            let (end, _) = end.ok_or_else(|| corrupt("missing end record"))?;
-            let earliest_ms = number(end.content, 0);
-            let latest_ms = number(end.content, 8);
-            file.extent = Extent { last: end.revision, earliest_ms, latest_ms };
-        } else {
-            let mut records = file.records();
-            let mut extent = file.extent;
-            for record in records.by_ref() {
-                let revision = (record.kind == Kind::Changes).then_some(record.revision);
-                extent.add(revision, record.time_ms);
-            }
-            file.valid_bytes = records.at as u64;
-            file.extent = extent;
-        }
-        if !file.extent.is_possible(first) {
-            return Err(corrupt("its revisions or times are out of range"));
-        }
-        Ok(file)
-    }
-
-    /// Fails unless this file was written under `name`.
-    pub fn check_name(&self, name: Name) -> Result<(), Failure> {
-        let is_own = match (self.link, name) {
-            (Some(link), _) => link.name == name,
-            // The file that bridges a gap has the name of the revision that was expected.
-            (None, Name::Changes(number)) => {
-                number == self.first || number < self.first && self.extent.last < self.first
-            }
-            (None, Name::Users(_)) => true,
-        };
-        if is_own {
-            return Ok(());
-        }
-        let why = "it was written under another name".to_owned();
-        Err(Failure::Corrupt { path: self.path.clone(), why })
-    }
-
-    pub fn clusters(&self) -> Clusters {
-        let source = ClusterIdentity { cluster_id: self.cluster_id, incarnation: 0 };
-        self.link.map_or(Clusters { source, first: source }, |link| link.clusters)
-    }
-
-    /// The hash of a complete file.
-    pub fn hash(&self) -> Hash {
-        link::hash(&self.map)
-    }
-
-    /// The snapshots that a users file names.
-    pub fn snapshots(&self) -> impl Iterator<Item = Reference> {
-        let records = self.records().filter(|record| record.kind == Kind::Snapshot);
-        records.filter_map(|record| Reference::decode(record.content))
-    }
-
-    /// Iterates over the records, stopping at the first invalid one. [`check`](Self::check) detects
-    /// that case.
-    pub fn records(&self) -> Records<'_> {
-        Records { bytes: &self.map, at: HEADER_BYTES }
-    }
-
-    /// Verifies every record, and fails with [`Failure::Corrupt`] on one that has a wrong checksum, or
-    /// that no archiver could have written there.
-    pub fn check(&self) -> Result<(), Failure> {
-        let corrupt = |at: usize| Failure::Corrupt {
-            path: self.path.clone(),
-            why: format!("the record at {at} is corrupt"),
-        };
-        let mut last = self.first - 1;
-        let mut records = self.records();
-        while (records.at as u64) < self.valid_bytes {
-            let at = records.at;
-            let record = records.next().ok_or_else(|| corrupt(at))?;
+        let mut rest = &bytes[HEADER_BYTES..];
+        let link = take_record(&mut rest).filter(|record| record.kind == Kind::Link);
+        let link = link.ok_or_else(|| corrupt_at(HEADER_BYTES))?;
+        let previous = link.content.try_into().map_err(|_| corrupt_at(HEADER_BYTES))?;
+        let mut last = first - 1;
+        let ended_ms = loop {
+            let at = bytes.len() - rest.len();
+            let record = take_record(&mut rest).ok_or_else(|| corrupt_at(at))?;
             let is_possible = match record.kind {
                 Kind::Changes => {
                     last += 1;
                     record.revision == last && record.has_possible_changes()
                 }
-                Kind::Lease => {
-                    let LeaseTtl { id, ttl_s } = record.lease();
-                    validate::lease(id, ttl_s).is_ok()
-                }
-                Kind::End => record.revision == last,
-                Kind::Link => at == HEADER_BYTES,
-                Kind::LatestUsers | Kind::Snapshot => Reference::decode(record.content).is_some(),
-                Kind::Latest | Kind::Users => true,
+                Kind::Lease => validate::lease(record.lease().id, record.lease().ttl_s).is_ok(),
+                Kind::Snapshot => record.reference().is_some() && record.revision <= last,
+                Kind::Latest | Kind::Users | Kind::UsersChanged => true,
+                Kind::Link => false,
+                Kind::End if rest.is_empty() => break record.time_ms,
+                Kind::End => false,
             };
-            let Extent { earliest_ms, latest_ms, .. } = self.extent;
-            if !is_possible
-                || !(earliest_ms..=latest_ms).contains(&record.time_ms)
-                || !(0..Revision::RESTORE_LIMIT.0).contains(&record.revision)
-            {
-                return Err(corrupt(at));
+            if !is_possible || !(0..Revision::RESTORE_LIMIT.0).contains(&record.revision) {
+                return Err(corrupt_at(at));
             }
+        };
+        Ok(ChangeFile {
+            source: ClusterIdentity {
+                cluster_id: number(&bytes, 16).cast_unsigned(),
+                incarnation: number(&bytes, 40).cast_unsigned(),
+            },
+            number: number(&bytes, 32),
+            first,
+            last,
+            created_ms: link.time_ms,
+            ended_ms,
+            previous,
+            hash: Sha256::digest(&bytes).into(),
+            path,
+            bytes,
+        })
+    }
+
+    /// Whether this file continues `previous`, or else begins a run. Fails if it continues another file.
+    pub fn follows(&self, previous: &ChangeFile) -> Result<bool, Failure> {
+        if self.previous == NO_HASH {
+            return Ok(false);
         }
-        Ok(())
-    }
-
-    /// Fails with [`Failure::Corrupt`] if the open file has valid records after an invalid one. A crash
-    /// rarely leaves that, but the file is used only up to there in any case.
-    pub fn check_tail(&self) -> Result<(), Failure> {
-        let tail = &self.map[self.valid_bytes as usize..];
-        if !(1..tail.len()).any(|at| record(&tail[at..]).is_some()) {
-            return Ok(());
+        if self.previous != previous.hash || self.first != previous.last + 1 {
+            let why = "it does not follow the previous file, so one of them was replaced";
+            return Err(Failure::corrupt(&self.path, why));
         }
-        let why = format!(
-            "the record at {} is corrupt, so the revisions after {} are lost",
-            self.valid_bytes, self.extent.last
-        );
-        Err(Failure::Corrupt { path: self.path.clone(), why })
+        Ok(true)
+    }
+
+    pub fn records(&self) -> impl Iterator<Item = Record<'_>> {
+        let mut rest = &self.bytes[HEADER_BYTES..];
+        std::iter::from_fn(move || take_record(&mut rest))
+    }
+
+    pub fn references(&self) -> impl Iterator<Item = Reference> {
+        self.records().filter_map(|record| record.reference())
     }
 }
 
-/// See [`ChangeFile::records`].
-#[derive(Debug)]
-pub struct Records<'a> {
-    bytes: &'a [u8],
-    at: usize,
-}
-
-impl<'a> Iterator for Records<'a> {
-    type Item = Record<'a>;
-
-    fn next(&mut self) -> Option<Record<'a>> {
-        let (record, len) = record(&self.bytes[self.at..])?;
-        self.at += len;
-        Some(record)
-    }
-}
-
-/// Decodes the record at the start of `bytes` and returns it with its length. `None` if it is
-/// incomplete or corrupt.
-fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
-    let content_bytes = number_32(bytes.get(..RECORD_BYTES)?, 4) as usize;
-    let len = RECORD_BYTES + content_bytes;
-    let bytes = bytes.get(..len)?;
+/// Removes the record at the start of `rest`. `None` if it is incomplete or corrupt.
+fn take_record<'a>(rest: &mut &'a [u8]) -> Option<Record<'a>> {
+    let content_bytes = number_32(rest.get(..RECORD_BYTES)?, 4) as usize;
+    let bytes = rest.split_off(..RECORD_BYTES + content_bytes)?;
     let kind = match number_32(bytes, 8) {
         1 => Kind::Changes,
         2 => Kind::Latest,
@@ -342,7 +282,7 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
         4 => Kind::End,
         5 => Kind::Users,
         6 => Kind::Link,
-        7 => Kind::LatestUsers,
+        7 => Kind::UsersChanged,
         8 => Kind::Snapshot,
         _ => return None,
     };
@@ -351,160 +291,131 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
     }
     let time_ms = number(bytes, 16);
     let revision = number(bytes, 24);
-    Some((Record { kind, time_ms, revision, content: &bytes[RECORD_BYTES..] }, len))
+    Some(Record { kind, time_ms, revision, content: &bytes[RECORD_BYTES..] })
 }
 
-/// Appends to a change file.
+/// Reads the little-endian integer at `at`; 0 if out of bounds.
+fn number(bytes: &[u8], at: usize) -> i64 {
+    let bytes = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
+    bytes.map_or(0, |bytes| i64::from_le_bytes(*bytes))
+}
+
+fn number_32(bytes: &[u8], at: usize) -> u32 {
+    let bytes = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
+    bytes.map_or(0, |bytes| u32::from_le_bytes(*bytes))
+}
+
+/// Builds a change file in memory.
 #[derive(Debug)]
 pub struct Writer {
-    path: PathBuf,
-    file: BufWriter<File>,
-    pub first: i64,
-    pub extent: Extent,
-    pub bytes: u64,
-    /// The time of the last record.
+    bytes: Vec<u8>,
+    pub number: i64,
+    /// The last revision so far.
+    pub last: i64,
+    /// Whether it has no record but its link.
+    pub is_empty: bool,
     last_time_ms: i64,
-    is_synced: bool,
-    record: Vec<u8>,
 }
 
 impl Writer {
-    pub fn create(path: PathBuf, link: &Link, first: i64, time_ms: i64) -> Result<Writer, Failure> {
-        let mut header = MAGIC.to_vec();
-        header.extend(0u32.to_le_bytes());
-        header.extend(VERSION.to_le_bytes());
-        for field in [link.clusters.source.cluster_id.cast_signed(), first, time_ms, 0] {
-            header.extend(field.to_le_bytes());
-        }
-        let crc = crc32c::crc32c(&header[12..]);
-        header[8..12].copy_from_slice(&crc.to_le_bytes());
-        let mut record = Vec::new();
-        encode(&mut record, Kind::Link, first - 1, time_ms, |out| link.encode(out))?;
-        header.extend(record);
-        // Write and rename, so that a file under the final name always has its header and its link.
-        let new = path.with_added_extension("new");
-        OsFileSystem.replace(&path, &new, &header).map_err(Failure::file(&path))?;
-        Writer::resume(&ChangeFile::open(&path, false)?)
+    /// The first file of a run, which begins after the revision of `start`.
+    pub fn begin_run(source: ClusterIdentity, number: i64, start: Moment) -> Writer {
+        Writer::new(source, number, start, &NO_HASH)
     }
 
-    /// Reopens a file for appending, truncating any torn write after its last valid record.
-    pub fn resume(found: &ChangeFile) -> Result<Writer, Failure> {
-        let open = || -> io::Result<_> {
-            let file = File::options().append(true).open(&found.path)?;
-            file.set_len(found.valid_bytes)?;
-            file.sync_all()?;
-            Ok(BufWriter::with_capacity(1 << 20, file))
-        };
-        let file = open().map_err(Failure::file(&found.path))?;
-        let ChangeFile { first, extent, valid_bytes: bytes, .. } = *found;
-        let path = found.path.clone();
-        let last_time_ms = found.records().last().map_or(extent.latest_ms, |record| record.time_ms);
-        Ok(Writer {
-            path,
-            file,
-            first,
-            extent,
-            bytes,
-            last_time_ms,
-            is_synced: true,
-            record: Vec::new(),
-        })
+    pub fn after(previous: &ChangeFile) -> Writer {
+        let start = Moment { revision: previous.last, time_ms: previous.ended_ms };
+        Writer::new(previous.source, previous.number + 1, start, &previous.hash)
     }
 
-    pub fn changes(&mut self, changes: &Changes, time_ms: i64) -> Result<(), Failure> {
-        self.append(Kind::Changes, changes.revision, time_ms, |out| {
+    fn new(source: ClusterIdentity, number: i64, start: Moment, previous: &Hash) -> Writer {
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend(0u32.to_le_bytes());
+        bytes.extend(VERSION.to_le_bytes());
+        bytes.extend(source.cluster_id.to_le_bytes());
+        bytes.extend((start.revision + 1).to_le_bytes());
+        bytes.extend(number.to_le_bytes());
+        bytes.extend(source.incarnation.to_le_bytes());
+        let crc = crc32c::crc32c(&bytes[12..]);
+        bytes[8..12].copy_from_slice(&crc.to_le_bytes());
+        let last = start.revision;
+        let mut writer = Writer { bytes, number, last, is_empty: true, last_time_ms: 0 };
+        writer.append(Kind::Link, start, |out| out.extend(previous));
+        writer.is_empty = true;
+        writer
+    }
+
+    pub fn len_bytes(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
+    pub fn changes(&mut self, changes: &Changes, time_ms: i64) {
+        self.last = changes.revision;
+        self.append(Kind::Changes, Moment { revision: changes.revision, time_ms }, |out| {
             for event in &changes.events {
                 let kv = event.kv.as_ref().expect("`Revisions` rejects events without a key");
                 kv.encode_length_delimited(out).expect("writing to a Vec cannot fail");
             }
-        })
+        });
     }
 
-    /// Records that `revision` was the source's latest at `time_ms`.
-    pub fn latest(&mut self, revision: i64, time_ms: i64) -> Result<(), Failure> {
-        self.append(Kind::Latest, revision, time_ms, |_| ())
+    /// Records the source's latest revision at a time.
+    pub fn latest(&mut self, at: Moment) {
+        self.append(Kind::Latest, at, |_| ());
     }
 
-    /// Records that the source has had `lease` since `revision`.
-    pub fn lease(&mut self, lease: LeaseTtl, revision: i64, time_ms: i64) -> Result<(), Failure> {
-        self.append(Kind::Lease, revision, time_ms, |out| {
-            out.extend([lease.id.0, lease.ttl_s].iter().flat_map(|number| number.to_le_bytes()));
-        })
+    pub fn lease(&mut self, lease: LeaseTtl, since: Moment) {
+        self.append(Kind::Lease, since, |out| {
+            out.extend(lease.id.0.to_le_bytes());
+            out.extend(lease.ttl_s.to_le_bytes());
+        });
     }
 
-    /// Names a users file or a snapshot. That says nothing about the source, so it adds no later time.
-    pub fn reference(&mut self, kind: Kind, reference: Reference) -> Result<(), Failure> {
-        self.append(kind, self.extent.last, self.last_time_ms, |out| reference.encode(out))
+    /// Records the redo `records` of the users in a snapshot.
+    pub fn users(&mut self, records: &[u8], taken: Moment) {
+        self.append(Kind::Users, taken, |out| out.extend(records));
     }
 
-    /// Records the redo `records` of users that the source had at `revision` and `time_ms`.
-    pub fn users(&mut self, records: &[u8], revision: i64, time_ms: i64) -> Result<(), Failure> {
-        self.append(Kind::Users, revision, time_ms, |out| out.extend(records))
+    pub fn users_changed(&mut self, after: Moment, time_ms: i64) {
+        let at = Moment { revision: after.revision, time_ms };
+        self.append(Kind::UsersChanged, at, |out| out.extend(after.time_ms.to_le_bytes()));
     }
 
-    /// Appends the end record and syncs the file.
-    pub fn end(&mut self) -> Result<&Path, Failure> {
-        let Extent { last, earliest_ms, latest_ms } = self.extent;
-        self.append(Kind::End, last, latest_ms, |out| {
-            out.extend([earliest_ms, latest_ms].iter().flat_map(|number| number.to_le_bytes()));
-        })?;
-        self.sync()?;
-        Ok(&self.path)
+    pub fn reference(&mut self, reference: &Reference) {
+        self.append(Kind::Snapshot, reference.taken, |out| {
+            out.extend(reference.name.number.to_le_bytes());
+            out.extend(reference.checksum);
+        });
     }
 
-    /// Makes all appended records durable.
-    pub fn sync(&mut self) -> Result<(), Failure> {
-        if !self.is_synced {
-            let done = self.file.flush().and_then(|()| self.file.get_ref().sync_data());
-            done.map_err(Failure::file(&self.path))?;
-            self.is_synced = true;
+    /// Moves the complete file out of memory, and begins the next one. It thus checks the file as a
+    /// restore will.
+    pub fn complete(&mut self) -> Result<ChangeFile, Failure> {
+        self.append(Kind::End, Moment { revision: self.last, time_ms: self.last_time_ms }, |_| ());
+        let mut file = temporary_file()?;
+        let mapped = file.write_all(&self.bytes).and_then(|()| file::map(&file));
+        let bytes = mapped.map_err(Failure::file(&temporary_directory()))?;
+        let complete = ChangeFile::decode("the next change file".into(), bytes)?;
+        *self = Writer::after(&complete);
+        Ok(complete)
+    }
+
+    fn append(&mut self, kind: Kind, at: Moment, fill: impl FnOnce(&mut Vec<u8>)) {
+        if !(0..=STEP_BACK_MS).contains(&self.last_time_ms.saturating_sub(at.time_ms)) {
+            self.last_time_ms = at.time_ms;
         }
-        Ok(())
+        let start = self.bytes.len();
+        self.bytes.resize(start + RECORD_BYTES, 0);
+        fill(&mut self.bytes);
+        let record = &mut self.bytes[start..];
+        // `complete` rejects a revision of more than 4 GiB, because its checksum is then wrong.
+        let content_bytes = (record.len() - RECORD_BYTES) as u32;
+        record[4..8].copy_from_slice(&content_bytes.to_le_bytes());
+        record[8..12].copy_from_slice(&(kind as u32).to_le_bytes());
+        record[16..24].copy_from_slice(&self.last_time_ms.to_le_bytes());
+        record[24..32].copy_from_slice(&at.revision.to_le_bytes());
+        let crc = crc32c::crc32c(&record[4..]);
+        record[..4].copy_from_slice(&crc.to_le_bytes());
+        self.is_empty = false;
     }
-
-    fn append(
-        &mut self,
-        kind: Kind,
-        revision: i64,
-        mut time_ms: i64,
-        fill: impl FnOnce(&mut Vec<u8>),
-    ) -> Result<(), Failure> {
-        let latest_ms = self.extent.latest_ms;
-        if (latest_ms - STEP_BACK_MS..latest_ms).contains(&time_ms) {
-            time_ms = latest_ms;
-        }
-        encode(&mut self.record, kind, revision, time_ms, fill)?;
-        self.file.write_all(&self.record).map_err(Failure::file(&self.path))?;
-        self.bytes += self.record.len() as u64;
-        // Release the memory used by a very large revision.
-        self.record.shrink_to(1 << 20);
-        self.is_synced = false;
-        self.last_time_ms = time_ms;
-        self.extent.add((kind == Kind::Changes).then_some(revision), time_ms);
-        Ok(())
-    }
-}
-
-/// Replaces the content of `record` by a record whose content `fill` appends.
-fn encode(
-    record: &mut Vec<u8>,
-    kind: Kind,
-    revision: i64,
-    time_ms: i64,
-    fill: impl FnOnce(&mut Vec<u8>),
-) -> Result<(), Failure> {
-    record.clear();
-    record.resize(RECORD_BYTES, 0);
-    fill(record);
-    let Ok(content_bytes) = u32::try_from(record.len() - RECORD_BYTES) else {
-        let text = format!("revision {revision} is larger than 4 GiB");
-        return Err(Failure::Rejected(text));
-    };
-    record[4..8].copy_from_slice(&content_bytes.to_le_bytes());
-    record[8..12].copy_from_slice(&(kind as u32).to_le_bytes());
-    record[16..24].copy_from_slice(&time_ms.to_le_bytes());
-    record[24..32].copy_from_slice(&revision.to_le_bytes());
-    let crc = crc32c::crc32c(&record[4..]);
-    record[..4].copy_from_slice(&crc.to_le_bytes());
-    Ok(())
 }

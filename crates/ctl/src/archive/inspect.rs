@@ -1,187 +1,206 @@
 //! `archive list` and `archive verify`. They change nothing, so an archiver may be running.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::SystemTime;
 
-use clap::Subcommand;
-use cored_os::timestamp;
+use clap::{Args, Subcommand};
+use futures_util::{StreamExt as _, stream};
 
-use super::changes::{ChangeFile, Kind, Record};
-use super::directory::Files;
-use super::download;
-use super::restore_point::RestorePoint;
+use super::chain::{self, Chain, DOWNLOADS_MAX};
+use super::changes::{ChangeFile, Kind, Moment, Reference, show_time};
+use super::search;
 use super::target::RestoreTarget;
-use super::users::UsersFile;
-use crate::bucket::{BucketFlags, Cache};
+use super::users::Users;
+use crate::bucket::{Bucket, BucketFlags};
 use crate::failure::Failure;
-use crate::file::BackupFile;
 use crate::print::{Outcome, Printer};
 use crate::status::status;
 
 #[derive(Subcommand, Debug)]
 pub enum Inspect {
-    /// Shows the revisions and times that an archive can restore, its snapshots, and its users.
-    List {
-        /// The archive: a directory, or s3://BUCKET/PREFIX.
-        #[arg(value_name = "DIR")]
-        path: PathBuf,
-    },
+    /// Shows an archive's incarnations, the revisions and times that they can restore, and their
+    /// snapshots and users.
+    List(Place),
     /// Verifies every byte of an archive, that its files are one history, and that its end can be restored.
-    Verify {
-        /// The archive: a directory, or s3://BUCKET/PREFIX.
-        #[arg(value_name = "DIR")]
-        path: PathBuf,
-    },
+    Verify(Place),
+}
+
+#[derive(Args, Debug)]
+pub struct Place {
+    /// The archive: a directory, or s3://BUCKET/PREFIX.
+    #[arg(value_name = "DIR")]
+    path: PathBuf,
+    /// Read only this subdirectory of the archive.
+    #[arg(long, value_name = "NAME")]
+    incarnation: Option<String>,
 }
 
 impl Inspect {
     pub async fn run(self, flags: &BucketFlags, out: &Printer) -> Outcome {
-        let verifies = matches!(self, Inspect::Verify { .. });
-        let (Inspect::List { path } | Inspect::Verify { path }) = self;
-        let cache;
-        let files = match flags.bucket(&path)? {
-            None => Files::list(&path)?,
-            Some(bucket) => {
-                cache = Cache::create()?;
-                download::all(&bucket, cache.path(), verifies).await?
+        let verifies = matches!(self, Inspect::Verify(_));
+        let (Inspect::List(place) | Inspect::Verify(place)) = self;
+        let bucket = flags.archive(&place.path)?;
+        let chains = chain::list(&bucket).await?;
+        for chain in select(&bucket, &chains, place.incarnation.as_deref())? {
+            let contents = Contents::read(chain, verifies).await?;
+            out.line(format_args!("incarnation {}", chain.name()))?;
+            contents.show(chain, out)?;
+            if verifies {
+                let end = search::find(chain, RestoreTarget::End, false).await?;
+                if let Some(warning) = end.users(&end.snapshot.backup()?)?.warning {
+                    eprintln!("Warning: {warning}.");
+                }
             }
+        }
+        if verifies { out.line("intact") } else { Ok(()) }
+    }
+}
+
+/// The chain with this name, or else all. Fails if there is none.
+pub fn select<'a, 'b>(
+    bucket: &Bucket,
+    chains: &'a [Chain<'b>],
+    name: Option<&str>,
+) -> Result<&'a [Chain<'b>], Failure> {
+    if chains.is_empty() {
+        let why = "no archive snapshot found".into();
+        return Err(Failure::NotABackup { path: bucket.url.clone().into(), why });
+    }
+    let Some(name) = name else { return Ok(chains) };
+    match chains.iter().find(|chain| chain.name() == name) {
+        Some(chain) => Ok(std::slice::from_ref(chain)),
+        None => Err(offer(&format!("the archive has no incarnation {name}. It has"), chains)),
+    }
+}
+
+/// An error that lists the incarnations after `text`.
+pub fn offer(text: &str, chains: &[Chain<'_>]) -> Failure {
+    let mut text = format!("{text}:");
+    for chain in chains {
+        let written = show_system_time(chain.written);
+        text += &format!("\n  --incarnation={}  last written at {written}", chain.name());
+    }
+    Failure::Rejected(text)
+}
+
+/// What a chain can restore.
+#[derive(Default)]
+struct Contents {
+    /// The first and the last point of each run that has a snapshot.
+    spans: Vec<[Moment; 2]>,
+    /// The snapshots that are there, and whose changes are.
+    snapshots: Vec<Reference>,
+    /// Each change of the users, and whether authentication is enabled since.
+    users: Vec<(Moment, bool)>,
+}
+
+impl Contents {
+    /// Reads all change files. If it `verifies`, it also reads the snapshots, and fails where it would
+    /// otherwise warn.
+    async fn read(chain: &Chain<'_>, verifies: bool) -> Result<Contents, Failure> {
+        let report = |failure| match failure {
+            Failure::Corrupt { .. } if !verifies => {
+                eprintln!("Warning: {failure}.");
+                Ok(())
+            }
+            failure => Err(failure),
         };
-        if files.snapshots.is_empty() {
-            return Err(Failure::NotABackup { path, why: "no archive snapshot found".into() });
+        // The files before the oldest snapshot restore nothing, and may be partly deleted.
+        let oldest = chain.snapshots.keys().next().map_or(0, |name| name.number);
+        // The successor of each file is read too, so that the first missing one is named.
+        let mut numbers: BTreeSet<i64> = chain.changes.range(oldest..).map(|it| it + 1).collect();
+        numbers.retain(|number| *number <= chain.last_number());
+        numbers.extend(&chain.changes);
+
+        let mut contents = Contents::default();
+        let mut previous: Option<ChangeFile> = None;
+        let mut run_start = 0;
+        let mut span: Option<[Moment; 2]> = None;
+        let mut users = None;
+        let mut files = stream::iter(numbers).map(|it| chain.read(it)).buffered(DOWNLOADS_MAX);
+        while let Some(file) = files.next().await {
+            let before = previous.take();
+            let file = match file {
+                Ok(file) => previous.insert(file),
+                Err(failure) => {
+                    report(failure)?;
+                    continue;
+                }
+            };
+            let follows = match before {
+                Some(before) if file.number > oldest => {
+                    file.follows(&before).or_else(|failure| report(failure).map(|()| false))?
+                }
+                _ => false,
+            };
+            if !follows {
+                contents.spans.extend(span.take());
+                run_start = file.number;
+            }
+            for record in file.records() {
+                if let Some(reference) = record.reference()
+                    && reference.name.number >= run_start
+                    && chain.snapshots.contains_key(&reference.name)
+                {
+                    span.get_or_insert([reference.taken; 2]);
+                    contents.snapshots.push(reference);
+                } else if record.kind == Kind::Users {
+                    let found = Users::decode(file, &record)?;
+                    if users.as_ref() != Some(&found) {
+                        contents.users.push((record.moment(), found.auth().is_enabled()));
+                    }
+                    users = Some(found);
+                }
+            }
+            if let Some([_, last]) = &mut span {
+                *last = Moment { revision: file.last, time_ms: file.ended_ms };
+            }
         }
-        let name_object = |failure| Cache::name_object(failure, &path);
-        if !verifies {
-            return list(&files, out).map_err(name_object);
+        contents.spans.extend(span);
+
+        for &name in chain.snapshots.keys() {
+            match contents.snapshots.iter().find(|reference| reference.name == name) {
+                None => report(chain.unreferenced(name))?,
+                Some(reference) if verifies => {
+                    status(&chain.read_snapshot(name, Some(reference.checksum)).await?)?;
+                }
+                Some(_) => {}
+            }
         }
-        verify(&files).map_err(name_object)?;
-        list(&files, out)?;
-        out.line("intact")
+        Ok(contents)
+    }
+
+    fn show(&self, chain: &Chain<'_>, out: &Printer) -> Outcome {
+        let mut next = i64::MAX;
+        for [first, last] in &self.spans {
+            if next < first.revision {
+                out.line(format_args!("gap       revisions {next} to {}", first.revision - 1))?;
+            }
+            next = last.revision + 1;
+            out.line(format_args!(
+                "restores  revisions {} to {}, from {} to {}",
+                first.revision,
+                last.revision,
+                show_time(first.time_ms),
+                show_time(last.time_ms)
+            ))?;
+        }
+        for Reference { name, .. } in &self.snapshots {
+            let saved = show_system_time(chain.snapshots[name]);
+            out.line(format_args!("snapshot  revision {}, saved at {saved}", name.revision))?;
+        }
+        for (Moment { revision, time_ms }, is_enabled) in &self.users {
+            let state = if *is_enabled { "enabled" } else { "disabled" };
+            let time = show_time(*time_ms);
+            out.line(format_args!(
+                "users     revision {revision}, at {time}, authentication {state}"
+            ))?;
+        }
+        Ok(())
     }
 }
 
-/// Consecutive revisions, with the times of their records in milliseconds since the Unix epoch.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Span {
-    pub(super) first: i64,
-    pub(super) last: i64,
-    times_ms: Option<(i64, i64)>,
-}
-
-/// The revisions that can be restored, in order. There is a gap between any two spans.
-pub(super) fn restorable(files: &Files) -> Result<Vec<Span>, Failure> {
-    let mut chains: Vec<Span> = Vec::new();
-    for file in files.changes_from(0) {
-        let file = file?;
-        // A chain can restore the revision before its first change too.
-        let chain = chains.pop_if(|chain| chain.last + 1 == file.first);
-        let first = chain.as_ref().map_or(file.first - 1, |chain| chain.first);
-        let began = chain.and_then(|chain| chain.times_ms);
-        let began_ms = began.map_or(file.extent.earliest_ms, |(began_ms, _)| began_ms);
-        let times_ms = Some((began_ms, file.extent.latest_ms));
-        chains.push(Span { first, last: file.extent.last, times_ms });
-    }
-    let mut spans: Vec<Span> = Vec::new();
-    for &snapshot in &files.snapshots {
-        if spans.last().is_some_and(|span| snapshot <= span.last) {
-            continue;
-        }
-        let chain = chains.iter().find(|chain| (chain.first..=chain.last).contains(&snapshot));
-        let mut span = Span { first: snapshot, last: snapshot, times_ms: None };
-        if let Some(chain) = chain {
-            span.last = chain.last;
-            span.times_ms = chain.times_ms;
-        }
-        if let Some((began_ms, _)) = &mut span.times_ms {
-            *began_ms = first_time_ms(files, snapshot)?.unwrap_or(*began_ms);
-        }
-        spans.push(span);
-    }
-    Ok(spans)
-}
-
-/// When the archive reached `revision`, if it has a record of that.
-fn first_time_ms(files: &Files, revision: i64) -> Result<Option<i64>, Failure> {
-    let Some(file) = files.changes_from(revision).next().transpose()? else { return Ok(None) };
-    let is_of_source = |record: &Record<'_>| matches!(record.kind, Kind::Changes | Kind::Latest);
-    Ok(file
-        .records()
-        .filter(is_of_source)
-        .find(|record| record.revision == revision)
-        .map(|record| record.time_ms))
-}
-
-fn list(files: &Files, out: &Printer) -> Outcome {
-    let spans = restorable(files)?;
-    let time = |ms: i64| timestamp(ms.max(0).cast_unsigned() * 1000);
-    for (number, Span { first, last, times_ms }) in spans.iter().enumerate() {
-        let after_previous = spans[..number].last().map_or(*first, |span| span.last + 1);
-        if after_previous < *first {
-            out.line(format_args!("gap       revisions {after_previous} to {}", first - 1))?;
-        }
-        let times = times_ms.map(|(from, to)| format!(", from {} to {}", time(from), time(to)));
-        out.line(format_args!(
-            "restores  revisions {first} to {last}{}",
-            times.unwrap_or_default()
-        ))?;
-    }
-    for &revision in &files.snapshots {
-        let since_epoch = files.saved_at(revision).duration_since(std::time::UNIX_EPOCH);
-        let saved = timestamp(since_epoch.unwrap_or_default().as_micros() as u64);
-        out.line(format_args!("snapshot  revision {revision}, saved at {saved}"))?;
-    }
-    let mut previous = None;
-    for &number in &files.users {
-        let UsersFile { before, users: Some(users), .. } = files.read_users(number)? else {
-            continue;
-        };
-        if previous.replace(users.clone()).as_ref() == Some(&users) {
-            continue;
-        }
-        let state = if users.is_enabled() { "enabled" } else { "disabled" };
-        let revision = before.revision;
-        let time = before.time();
-        out.line(format_args!("users     revision {revision}, at {time}, authentication {state}"))?;
-    }
-    Ok(())
-}
-
-fn verify(files: &Files) -> Outcome {
-    let mut previous: Option<ChangeFile> = None;
-    for file in files.changes_from(0) {
-        let file = file?;
-        file.check()?;
-        file.check_tail()?;
-        files.check_users_of(&file)?;
-        if let Some(previous) = &previous {
-            file.check_follows(previous)?;
-        }
-        previous = Some(file);
-    }
-    let last = previous.take();
-    for &number in &files.users {
-        let file = files.open_users(number)?;
-        UsersFile::decode(&file)?;
-        if let Some(previous) = &previous {
-            file.check_follows(previous)?;
-        }
-        previous = Some(file);
-    }
-    // The files of 0.5 have only their numbers.
-    for pair in files.users.windows(2) {
-        if pair[0] + 1 != pair[1] {
-            let path = files.users_file(pair[0] + 1);
-            return Err(Failure::Corrupt { path, why: "it is missing".into() });
-        }
-    }
-    for &revision in &files.snapshots {
-        let path = files.snapshot(revision);
-        files.check_snapshot(revision, &BackupFile::open(&path)?, last.as_ref())?;
-        status(&path)?;
-    }
-    let end = RestorePoint::among(files.clone(), RestoreTarget::End)?;
-    let snapshot = BackupFile::open(&end.snapshot)?;
-    end.later(&snapshot)?;
-    if let Some(warning) = end.users(&snapshot.backup()?)?.warning {
-        eprintln!("Warning: {warning}.");
-    }
-    Ok(())
+fn show_system_time(time: SystemTime) -> String {
+    show_time(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as i64)
 }

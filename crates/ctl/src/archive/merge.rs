@@ -81,14 +81,14 @@ impl<'a> MergedKeys<'a> {
 /// Compares all keys that `point` would restore with those that the source has at its revision. Fails
 /// like [`compare_page`].
 pub async fn compare(source: &impl Remote, point: &RestorePoint) -> Result<(), Error> {
-    let file = BackupFile::open(&point.snapshot)?;
-    let later = point.later(&file)?;
+    let file = &point.snapshot;
+    let later = point.later();
     let own;
     let mut keys = match file.kind {
-        Kind::Etcd => MergedKeys::of_etcd(&file, &file.etcd()?, later)?,
+        Kind::Etcd => MergedKeys::of_etcd(file, &file.etcd()?, later)?,
         Kind::Own => {
             own = file.own()?;
-            MergedKeys::of_own(&file, &own, later)
+            MergedKeys::of_own(file, &own, later)
         }
     };
     let mut first = Some(ALL.into());

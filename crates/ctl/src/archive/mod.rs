@@ -2,32 +2,26 @@
 //! every change between them, so that any revision can be restored. It uses only the client API, so
 //! the source can be cored or etcd.
 //!
-//! - `archiver`: runs a feed, and decides which cluster may continue the archive
-//! - `recorder`: writes what the feed delivers
-//! - `chain`, `link`: what makes the files one history
 //! - `changes`: the change file format
-//! - `directory`: file names and the lock
-//! - `inspect`: `archive list` and `archive verify`
-//! - `merge`: the keys that a restore would have
+//! - `chain`: the names of the objects, what makes them one history, and which ones expire
+//! - `archiver`: chooses the source, and runs a feed
+//! - `recorder`: turns what the feed delivers into complete files
+//! - `upload`: stores those
 //! - `report`: tells the source how current the archive is
-//! - `restore_point`: finds the files needed for a restore
 //! - `target`: the revision or time to restore
-//! - `users`, `restored_users`: the history of users, roles and limits, and which ones to restore
-//! - `session`, `upload`, `download`: an archive in a bucket
+//! - `search`: finds the objects for it
+//! - `restore_point`, `merge`, `users`: the leases, keys and users that they restore
+//! - `inspect`: `archive list` and `archive verify`
 
 mod archiver;
 mod chain;
 mod changes;
-mod directory;
-mod download;
 mod inspect;
-mod link;
 mod merge;
 mod recorder;
 mod report;
 mod restore_point;
-mod restored_users;
-mod session;
+mod search;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -35,32 +29,27 @@ mod upload;
 mod users;
 
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
 use futures_lite::future::or;
 
-use crate::bucket::{BucketFlags, Cache};
+use crate::bucket::BucketFlags;
 use crate::failure::Failure;
 use crate::flags::Context;
+use crate::go;
 use crate::print::Outcome;
-use crate::{go, process};
-use archiver::Archiver;
-use directory::Directory;
 pub use merge::MergedKeys;
-use recorder::{Schedule, Storage};
 use report::Freshness;
 pub use restore_point::{LaterChanges, RestorePoint};
-use session::Sessions;
 pub use target::RestoreTarget;
+use upload::Schedule;
 
 /// Archives a cluster's snapshots and all changes, for `snapshot restore --archive`.
 ///
-/// Runs until stopped, and resumes where it left off when restarted. Files ending in .snapshot,
-/// .changes or .users are immutable, so they can be copied elsewhere at any time. Requires the root role if
-/// authentication is enabled.
+/// Runs until stopped, and resumes where it left off when restarted. Its files are immutable, so they
+/// can be copied elsewhere at any time. Requires the root role if authentication is enabled.
 #[derive(Args, Debug)]
 #[command(subcommand_negates_reqs = true)]
 pub struct Archive {
@@ -88,43 +77,50 @@ fn days(text: &str) -> Result<Duration, String> {
 }
 
 impl Archive {
-    /// Archives until the process is interrupted. Fails if the source denies access or has another
-    /// history, or if a file cannot be written.
+    /// Archives until the process is interrupted. Fails if the source denies access, has another history
+    /// or was replaced, if another archiver writes, or if a file cannot be written.
     pub async fn run(self, context: Context) -> Outcome {
         if let Some(inspect) = self.inspect {
             return inspect.run(&self.bucket, &context.out).await;
         }
-        let path = self.path.expect("clap requires it");
         let schedule = Schedule { keep: self.keep, snapshot_every: self.snapshot_every };
         let client = Rc::new(context.client()?);
-        let out = context.out;
-        let freshness = &Freshness::new();
-        let archive = async {
-            let client = Rc::clone(&client);
-            if let Some(bucket) = self.bucket.bucket(&path)? {
-                let outcome = Sessions { bucket, schedule, client, out, freshness }.run().await;
-                return outcome.map_err(|failure| Cache::name_object(failure, &path));
-            }
-            let directory = Directory::open(&path)?;
-            let mut archiver =
-                Archiver::open(directory, Storage::Archive, schedule, client, freshness, out)
-                    .await?;
-            archiver.run(pin!(process::stopped())).await
-        };
+        let bucket = self.bucket.create_archive(&self.path.expect("clap requires it"))?;
+        let freshness = Freshness::new();
+        let archive = archiver::run(&bucket, schedule, &client, &freshness, &context.out);
         or(async { match freshness.report(&client).await {} }, archive).await
     }
 }
 
-/// Finds `target` in the archive at a path or URL. The cache, if any, holds the point's files.
+/// Which point of an archive to restore.
+pub struct Choice<'a> {
+    pub incarnation: Option<&'a str>,
+    pub target: RestoreTarget,
+    pub salvage: bool,
+}
+
+/// The result of [`find`].
+pub struct Found {
+    pub point: RestorePoint,
+    /// The highest revision of that point, and of a snapshot of any incarnation.
+    pub highest_revision: i64,
+}
+
+/// Finds a point in the archive at a path or URL, which an archiver may be writing.
 pub async fn find(
     archive: &Path,
     flags: &BucketFlags,
-    target: RestoreTarget,
-) -> Result<(RestorePoint, Option<Cache>), Failure> {
-    let Some(bucket) = flags.bucket(archive)? else {
-        return Ok((RestorePoint::find(archive, target)?, None));
+    choice: Choice<'_>,
+) -> Result<Found, Failure> {
+    let bucket = flags.archive(archive)?;
+    let chains = chain::list(&bucket).await?;
+    let [chain] = inspect::select(&bucket, &chains, choice.incarnation)? else {
+        // The latest one may be an empty cluster that has taken the place of the lost one.
+        let text = "the archive has several incarnations. Choose one";
+        return Err(inspect::offer(text, &chains));
     };
-    let cache = Cache::create()?;
-    let objects = download::index(&bucket, cache.path()).await?;
-    Ok((download::restore_point(&bucket, &objects, target).await?, Some(cache)))
+    let point = search::find(chain, choice.target, choice.salvage).await?;
+    let snapshots = chains.iter().flat_map(|chain| chain.snapshots.keys());
+    let highest_revision = snapshots.map(|name| name.revision).fold(point.revision, i64::max);
+    Ok(Found { point, highest_revision })
 }

@@ -28,8 +28,6 @@ pub struct Freshness {
     samples: RefCell<VecDeque<(i64, Instant)>>,
     /// The archive can restore everything that the source had at this time.
     current_at: Cell<Option<Instant>>,
-    /// Whether another archiver writes, and reports.
-    pub is_standing_by: Cell<bool>,
 }
 
 impl Freshness {
@@ -38,7 +36,6 @@ impl Freshness {
             began: Instant::now(),
             samples: RefCell::default(),
             current_at: Cell::default(),
-            is_standing_by: Cell::default(),
         }
     }
 
@@ -61,9 +58,6 @@ impl Freshness {
     /// The seconds to report, or `None` if there is nothing to say.
     fn behind_seconds(&self) -> Option<u64> {
         let behind = self.current_at.get().unwrap_or(self.began).elapsed();
-        if self.is_standing_by.get() {
-            return None;
-        }
         if behind >= DELAY_MAX {
             return Some(behind.as_secs());
         }

@@ -1,176 +1,78 @@
-//! Finds the archive files needed to restore a point in time, and sorts their changes by key.
+//! A snapshot with the changes after it, which it sorts by key.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 
-use cored_client::ClusterIdentity;
 use cored_disk::backup::{Backup, key_value};
 use cored_follow::feed::LeaseTtl;
 use cored_store::lease::Table;
 use cored_store::mvcc::VersionRef;
 use cored_store::types::{LeaseId, Revision};
 
-use super::changes::{ChangeFile, Kind, Record};
-use super::directory::Files;
-use super::restored_users::{self, RestoredUsers};
+use super::changes::{ChangeFile, Kind, Record, SnapshotName};
 use super::target::RestoreTarget;
+use super::users::{RestoredUsers, Users};
 use crate::failure::Failure;
 use crate::file::BackupFile;
 
 /// The TTL for a lease that has ended before the archiver saw it.
 const FALLBACK_TTL_S: i64 = 60;
 
-/// The files needed to restore one revision.
+/// The verified files that restore one revision.
 #[derive(Debug)]
 pub struct RestorePoint {
-    /// The latest snapshot at or before `revision`.
-    pub snapshot: PathBuf,
+    pub snapshot: BackupFile,
     pub revision: i64,
-    snapshot_revision: i64,
-    /// Consecutive files. The last may begin after `revision`, with the leases that were granted since.
-    changes: Vec<ChangeFile>,
-    /// The archive's last change file.
-    last: Option<ChangeFile>,
-    files: Files,
-    target: RestoreTarget,
+    pub(super) name: SnapshotName,
+    /// Linked files. They may begin before the snapshot, and end after `revision`.
+    pub(super) changes: Vec<ChangeFile>,
+    pub(super) target: RestoreTarget,
 }
 
 impl RestorePoint {
-    /// Finds the files in the archive at `path`, which an archiver may be writing concurrently.
-    /// Fails if the archive does not cover `when` or is corrupt.
-    pub fn find(path: &Path, when: RestoreTarget) -> Result<RestorePoint, Failure> {
-        RestorePoint::among(Files::list(path)?, when)
-    }
-
-    /// Like [`RestorePoint::find`]. It does not open the snapshots.
-    pub(super) fn among(files: Files, when: RestoreTarget) -> Result<RestorePoint, Failure> {
-        let Some(oldest) = files.snapshots.first() else {
-            let why = "no archive snapshot found".into();
-            return Err(Failure::NotABackup { path: files.path().to_owned(), why });
-        };
-        let revision = when.revision(&files)?;
-        let Some(snapshot_revision) = files.snapshot_before(revision) else {
-            let text = format!("the archive begins with revision {oldest}, after {revision}");
-            return Err(Failure::Rejected(text));
-        };
-        let mut changes = Vec::new();
-        let mut last = snapshot_revision;
-        for file in files.changes_from(snapshot_revision + 1) {
-            // It does not matter if a later file is corrupt.
-            let file = match file {
-                Err(_) if last >= revision => break,
-                file => file?,
-            };
-            if last > revision || file.first > last + 1 {
-                break;
-            }
-            if file.extent.last > last || file.first == last + 1 {
-                last = file.extent.last;
-                changes.push(file);
-            }
-        }
-        if last < revision {
-            let text = format!("the archive has no revision {} to {revision}", last + 1);
-            return Err(Failure::Rejected(text));
-        }
-        let snapshot = files.snapshot(snapshot_revision);
-        let last = files.last_changes()?;
-        Ok(RestorePoint {
-            snapshot,
-            revision,
-            snapshot_revision,
-            changes,
-            last,
-            files,
-            target: when,
-        })
+    /// The point after all of `changes`.
+    pub(super) fn at_end(
+        snapshot: BackupFile,
+        name: SnapshotName,
+        changes: Vec<ChangeFile>,
+    ) -> RestorePoint {
+        let revision = changes.last().map_or(name.revision, |file| file.last);
+        RestorePoint { snapshot, revision, name, changes, target: RestoreTarget::End }
     }
 
     /// The users, roles and limits at this point. `snapshot` is the content of its snapshot.
     pub fn users(&self, snapshot: &Backup) -> Result<RestoredUsers, Failure> {
-        // Users are uploaded first, so the archive can have some that are later than its end.
-        let target = match self.target {
-            RestoreTarget::End => RestoreTarget::Revision(self.revision),
-            target => target,
-        };
-        restored_users::find(&self.files, target, snapshot)
+        Users::of(snapshot).at(self.target, self.name, &self.changes)
     }
 
-    /// Fails if this point is the archive's end only because a later record is corrupt.
-    pub fn check_end(&self) -> Result<(), Failure> {
-        match &self.last {
-            Some(file) if file.extent.last <= self.revision => file.check_tail(),
-            _ => Ok(()),
-        }
-    }
-
-    /// The origin of a cluster that is restored from this archive.
-    pub fn origin(&self) -> ClusterIdentity {
-        self.last.as_ref().map(|file| file.clusters().first).unwrap_or_default()
-    }
-
-    /// The archive's last revision.
-    pub fn archive_end(&self) -> Result<i64, Failure> {
-        self.files.end()
-    }
-
-    pub fn change_files(&self) -> usize {
-        self.changes.len()
-    }
-
-    pub fn changes_bytes(&self) -> u64 {
-        self.changes.iter().map(|file| file.valid_bytes).sum()
-    }
-
-    /// Verifies that `snapshot`, which must be the file of this point, and the changes after it are one
-    /// history. Reads those changes up to this point.
-    pub fn later(&self, snapshot: &BackupFile) -> Result<LaterChanges<'_>, Failure> {
-        self.files.check_snapshot(self.snapshot_revision, snapshot, self.last.as_ref())?;
-        if let Some(last) = &self.last {
-            self.files.check_users_of(last)?;
-        }
+    /// The changes between the snapshot and this point.
+    pub fn later(&self) -> LaterChanges<'_> {
         let mut later =
             LaterChanges { revision: Revision(self.revision), ..LaterChanges::default() };
-        let mut previous = None;
-        for file in &self.changes {
-            if let Some(previous) = previous.replace(file) {
-                file.check_follows(previous)?;
-            }
-            if file.link.is_some() && file.clusters().first != self.origin() {
-                let why = "it belongs to another archive than the last changes".to_owned();
-                return Err(Failure::Corrupt { path: file.path.clone(), why });
-            }
-            self.files.check_users_of(file)?;
-            file.check()?;
-            for record in file.records() {
-                self.add(&mut later, file, &record);
+        for record in self.changes.iter().flat_map(ChangeFile::records) {
+            if record.revision <= self.revision {
+                self.add(&mut later, &record);
             }
         }
         // The sort is stable, so the versions of a key keep their order.
         later.rows.sort_by(|a, b| a.key().cmp(b.key()));
-        Ok(later)
+        later
     }
 
-    fn add<'a>(&self, later: &mut LaterChanges<'a>, file: &ChangeFile, record: &Record<'a>) {
-        let is_reached = record.revision <= self.revision;
+    fn add<'a>(&self, later: &mut LaterChanges<'a>, record: &Record<'a>) {
         match record.kind {
-            Kind::Changes if is_reached && record.revision > self.snapshot_revision => {
+            Kind::Changes if record.revision > self.name.revision => {
                 later
                     .rows
                     .extend(record.messages().zip(0..).map(|(message, sub)| Row { message, sub }));
             }
-            // 0.5 recorded only the leases of keys, and only some time after them.
-            Kind::Lease if file.link.is_none() => {
-                later.ttls.insert(record.lease().id, record.lease().ttl_s);
-            }
-            Kind::Lease if is_reached => {
+            Kind::Lease => {
                 let LeaseTtl { id, ttl_s } = record.lease();
                 if ttl_s > 0 {
                     later.ttls.insert(id, ttl_s);
                 }
                 let is_later =
                     matches!(self.target, RestoreTarget::Time(time_ms) if record.time_ms > time_ms);
-                if record.revision >= self.snapshot_revision && !is_later {
+                if record.revision >= self.name.revision && !is_later {
                     later.exists.insert(id, ttl_s > 0);
                 }
             }

@@ -1,29 +1,22 @@
-//! Tests for crash recovery of change files, lookup by time, and retention.
+//! Tests for the format of change files, lookup by time, the users of a point, and retention.
 
-use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
 
 use cored_client::ClusterIdentity;
 use cored_client::revisions::Changes;
 use cored_disk::backup::Backup;
-use cored_follow::feed::Sink as _;
 use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::redo::{Auth, Control};
-use tempfile::TempDir;
 
-use super::changes::{ChangeFile, Writer};
-use super::directory::{Directory, Files};
-use super::inspect::restorable;
-use super::link::{Clusters, NO_HASH, Reference};
-use super::recorder::{Recorder, Schedule, Storage};
-use super::restore_point::RestorePoint;
-use super::target::RestoreTarget;
-use super::users::{Moment, Users, UsersFile};
+use super::chain::{self, Chain};
+use super::changes::{ChangeFile, Moment, Reference, SnapshotName, Writer};
+use super::target::{RestoreTarget, revision_at};
+use super::users::Users;
+use crate::bucket::BucketFlags;
 use crate::failure::Failure;
-use crate::print::{Format, Printer};
 
 const SOURCE: ClusterIdentity = ClusterIdentity { cluster_id: 9, incarnation: 7 };
-const CLUSTERS: Clusters = Clusters { source: SOURCE, first: SOURCE };
+const SNAPSHOT: SnapshotName = SnapshotName { number: 1, revision: 1 };
 
 fn changes(revision: i64, key: &str) -> Changes {
     let (key, version) = (key.to_owned().into(), 1);
@@ -32,219 +25,123 @@ fn changes(revision: i64, key: &str) -> Changes {
     Changes { revision, events: vec![Event { kv: Some(kv), ..<_>::default() }] }
 }
 
-/// Builds an archive from a script. `10=2` appends revision 2 at 10 s, `50:7` records that the
-/// source was at revision 7 at 50 s, and `|` starts a new file.
-fn archive(revisions: &str) -> TempDir {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let files = Directory::open(directory.path()).expect("a new archive");
-    File::create(files.new_snapshot()).expect("a file");
-    files.name_snapshot(1).expect("a snapshot");
-    let mut writer: Option<Writer> = None;
-    for word in revisions.split(' ') {
-        if word == "|" {
-            files.end(writer.as_mut().expect("a file")).expect("written");
-            writer = None;
+fn users(revision: u64) -> Users {
+    let mut backup = Backup::default();
+    backup.control.change(&Control::Auth(Auth { revision, ..Auth::default() }));
+    Users::of(&backup)
+}
+
+/// Builds a run from a script. It begins with [`SNAPSHOT`] at 5 s.
+///
+/// | word | record |
+/// |---|---|
+/// | `10=2` | revision 2 at 10 s |
+/// | `50:7` | the source was at revision 7 at 50 s |
+/// | `20?3` | the users have changed after 20 s, during revision 3 or later |
+/// | `25!4` | users from a snapshot at revision 4 and 25 s, whose auth revision is 25 |
+/// | `/` | the next file begins |
+fn run(script: &str) -> Vec<ChangeFile> {
+    let taken = Moment { revision: 1, time_ms: 5000 };
+    let mut writer = Writer::begin_run(SOURCE, 1, taken);
+    writer.reference(&Reference { name: SNAPSHOT, taken, checksum: [1; 32] });
+    let mut files = Vec::new();
+    for word in script.split(' ').chain(["/"]) {
+        let Some((second, revision)) = word.split_once(['=', ':', '?', '!']) else {
+            files.push(writer.complete().expect("a valid file"));
             continue;
-        }
-        let (time, revision) = word.split_once(['=', ':']).expect("time and revision");
+        };
         let number = |text: &str| text.parse::<i64>().expect("a number");
-        let (time_ms, revision) = (number(time) * 1000, number(revision));
-        let writer =
-            writer.get_or_insert_with(|| files.begin(CLUSTERS, revision, time_ms).expect("a file"));
-        if word.contains('=') {
-            writer.changes(&changes(revision, "a"), time_ms).expect("written");
-        } else {
-            writer.latest(revision, time_ms).expect("written");
+        let at = Moment { revision: number(revision), time_ms: number(second) * 1000 };
+        match &word[second.len()..=second.len()] {
+            "=" => writer.changes(&changes(at.revision, "a"), at.time_ms),
+            ":" => writer.latest(at),
+            "?" => writer.users_changed(at, at.time_ms + 1000),
+            _ => writer.users(&users(number(second).cast_unsigned()).encode(), at),
         }
     }
-    writer.expect("an open file").sync().expect("written");
-    directory
+    files
 }
 
 #[test]
 fn times_resolve_to_revisions() {
-    let at = |archive: &TempDir, second: i64| match RestorePoint::find(
-        archive.path(),
-        RestoreTarget::Time(second * 1000 + 500),
-    ) {
-        Ok(moment) => moment.revision.to_string(),
+    let at = |files: &[ChangeFile], second: i64| match revision_at(files, second * 1000 + 500) {
+        Ok(Some(revision)) => revision.to_string(),
+        Ok(None) => "later".to_owned(),
         Err(failure) => failure.to_string(),
     };
-    let usual = archive("10=2 12=3 | 14=4 15=5 | 20=6 30:6");
-    let found = [10, 11, 12, 13, 14, 16, 20, 29].map(|second| at(&usual, second));
-    assert_eq!(found, ["2", "2", "3", "3", "4", "5", "6", "6"]);
-    assert!(at(&usual, 9).starts_with("the archive begins at 1970-01-01T00:00:10"));
-    assert!(at(&usual, 30).starts_with("the archive ends at 1970-01-01T00:00:30.000000Z with"));
+    let usual = run("10=2 12=3 / 14=4 15=5 / 20=6 30:6");
+    let found = [9, 10, 11, 12, 13, 14, 16, 20, 29, 30].map(|second| at(&usual, second));
+    assert_eq!(found, ["1", "2", "2", "3", "3", "4", "5", "6", "6", "later"]);
 
-    let late = archive("10=2 20:4 20=3 20=4 21=5 22=6");
+    let late = run("10=2 / 20:4 20=3 20=4 21=5 22=6");
     assert!(at(&late, 15).contains("not connected"), "{}", at(&late, 15));
     assert_eq!([at(&late, 20), at(&late, 21)], ["4", "5"]);
 
-    let jumped = archive("10=2 11=3 | 99=4 | 12=5 13=6 14=7");
+    let jumped = run("10=2 11=3 / 99=4 / 12=5 13=6 14=7");
     assert_eq!(at(&jumped, 10), "2");
     let text = at(&jumped, 13);
     assert!(text.contains("more than once: at revision 3 and at 6"), "{text}");
-
-    let gap = archive("10=2 11=3 | 50=9 51=10");
-    let text = at(&gap, 30);
-    assert!(text.starts_with("the archive has no revision 4 to 8"), "{text}");
 }
 
 #[test]
-fn a_revision_needs_a_snapshot_and_all_changes_since() {
-    let archive = archive("10=2 11=3 | 12=4 13=5 | 50=9 51=10");
-    let find = |when| RestorePoint::find(archive.path(), when);
-    let moment = find(RestoreTarget::Revision(4)).expect("no gap");
-    assert_eq!(moment.change_files(), 2);
-    for (revision, missing) in [(0, "begins with revision 1"), (6, "6 to 6"), (10, "6 to 10")] {
-        let failure = find(RestoreTarget::Revision(revision)).expect_err("rejected").to_string();
-        assert!(failure.contains(missing), "{failure}");
+fn a_file_is_valid_only_as_a_whole_and_after_its_own_predecessor() {
+    let files = run("10=2 / 11=3");
+    let decode = |bytes: Vec<u8>| ChangeFile::decode("it".into(), bytes.into());
+    let bytes = &files[0].bytes;
+    for at in 0..bytes.len() {
+        let mut flipped = bytes.to_vec();
+        flipped[at] ^= 1;
+        for bytes in [flipped, bytes[..at].to_vec(), [&bytes[..], &bytes[at..]].concat()] {
+            assert!(matches!(decode(bytes), Err(Failure::Corrupt { .. })), "at {at}");
+        }
     }
-    File::create(Files::list(archive.path()).expect("a list").snapshot(9)).expect("a file");
-    assert_eq!(find(RestoreTarget::End).expect("a later snapshot").revision, 10);
-    let spans = restorable(&Files::list(archive.path()).expect("a list")).expect("valid files");
-    assert_eq!(Vec::from_iter(spans.iter().map(|it| (it.first, it.last))), [(1, 5), (9, 10)]);
+    assert!(files[1].follows(&files[0]).expect("it is linked"));
+    assert!(!files[0].follows(&files[1]).expect("it begins a run"));
+    let fork = run("9=2");
+    assert!(matches!(files[1].follows(&fork[0]), Err(Failure::Corrupt { .. })));
 }
 
 #[test]
-fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
-    let archive = archive("10=2 11=3 | 12=4 13=5");
-    let files = Files::list(archive.path()).expect("a list");
-    let found: Vec<_> = files.changes_from(0).collect::<Result<_, _>>().expect("files");
-    let [complete, open] = &found[..] else { panic!("{files:?}") };
-    assert_eq!(open.extent.last, 5);
-    File::options()
-        .write(true)
-        .open(&open.path)
-        .and_then(|file| file.set_len(open.valid_bytes - 1))
-        .expect("a shorter file");
-    let torn = ChangeFile::open(&open.path, false).expect("a header");
-    assert_eq!(torn.extent.last, 4);
-    torn.check_tail().expect("a crash leaves this");
-    let mut writer = Writer::resume(&torn).expect("an open file");
-    writer.changes(&changes(5, "b"), 14_000).expect("written");
-    writer.sync().expect("written");
-    assert_eq!(RestorePoint::find(archive.path(), RestoreTarget::End).expect("no gap").revision, 5);
-
-    let mut bytes = fs::read(&complete.path).expect("a file");
-    bytes[190] ^= 1;
-    fs::write(&complete.path, bytes).expect("a file");
-    let corrupt = ChangeFile::open(&complete.path, true).expect("the end record is intact");
-    assert!(matches!(corrupt.check(), Err(Failure::Corrupt { .. })));
-
-    let mut bytes = fs::read(&open.path).expect("a file");
-    bytes[170] ^= 1;
-    fs::write(&open.path, bytes).expect("a file");
-    let end = RestorePoint::find(archive.path(), RestoreTarget::End).expect("an earlier end");
-    assert!(matches!(end.check_end(), Err(Failure::Corrupt { .. })));
-}
-
-#[test]
-fn old_files_are_removed_with_their_snapshots() {
-    let archive = archive("10=2 11=3 | 12=4 13=5 | 14=6 15=7 | 16=8");
-    let directory = |_| Directory::open(archive.path());
-    let files = || Files::list(archive.path()).expect("a list");
-    // The clock jumps ahead by a year before the last one.
-    for (revision, time_s) in [(1, 100), (3, 200), (5, 250), (7, 31_000_000)] {
-        let file = File::create(files().snapshot(revision)).expect("a file");
-        file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(time_s)).expect("a time");
-    }
-    let archiver = directory(()).expect("not locked");
-    for number in [1, 3, 5, 7] {
-        let at = Moment { revision: number, time_ms: 0 };
-        let snapshots = vec![Reference { number, hash: NO_HASH }];
-        let file = UsersFile { after: at, before: at, users: None, snapshots };
-        archiver.add_users(&file, CLUSTERS).expect("written");
-    }
-    assert!(matches!(directory(()), Err(Failure::Occupied(_))), "a second archiver");
-    let kept = |keep_s| {
-        let interval = Duration::from_secs(100);
-        let expired = files().expired(Duration::from_secs(keep_s), interval).expect("valid files");
-        super::directory::remove_all(&expired).expect("removed");
-        files().snapshots
-    };
-    assert_eq!(kept(151), [1, 3, 5, 7], "1 is needed for the time before 3");
-    assert_eq!(kept(150), [3, 5, 7]);
-    assert_eq!(kept(1), [5, 7]);
-    assert_eq!((files().changes, files().open), (vec![6], Some(8)));
-    assert_eq!(files().users, [3, 4]);
-}
-
-#[test]
-fn users_are_those_of_the_restore_point_and_in_doubt_protect_the_data() {
-    let archive = archive("10=2 20=3 30=4 40=5 50=6 60:6");
-    let directory = Directory::open(archive.path()).expect("not locked");
-    let users = |enabled| {
-        let mut backup = Backup::default();
-        backup.control.change(&Control::Auth(Auth { enabled, revision: 3, ..Auth::default() }));
-        Users::of(&backup)
-    };
-    let moment = |second: i64| Moment { revision: 1 + second / 10, time_ms: second * 1000 };
-    let add = |after, before, users| {
-        let file = UsersFile { after, before, users, snapshots: Vec::new() };
-        directory.add_users(&file, CLUSTERS).expect("written");
-    };
-    for (after, before, enabled) in [(1, 2, false), (19, 22, true), (39, 42, false)] {
-        let (after, before) = (moment(after), moment(before));
-        add(after, before, Some(users(enabled)));
-    }
+fn users_are_the_latest_that_are_known_to_precede_the_point() {
+    // One change around revision 3, one during revision 5, and one that was not copied.
+    let files = run("10=2 19?2 20=3 22!3 / 30=4 40=5 44?5 46!5 / 50=6 60=7 64?7");
     let at = |target| {
-        let point = RestorePoint::find(archive.path(), target).expect("it is archived");
-        let restored = point.users(&Backup::default()).expect("valid files");
-        (restored.users.is_enabled(), restored.warning.is_some())
+        let restored = users(1).at(target, SNAPSHOT, &files).expect("valid files");
+        (restored.users.auth().revision(), restored.warning.is_some())
     };
-    let found = [18, 21, 23, 41, 43].map(|second| at(RestoreTarget::Time(second * 1000)));
-    assert_eq!(found, [(false, false), (true, true), (true, false), (true, true), (false, false)]);
-    assert_eq!(at(RestoreTarget::Revision(3)), (true, false));
-    assert_eq!(at(RestoreTarget::End), (false, false));
-
-    add(moment(55), moment(56), None);
-    assert_eq!(at(RestoreTarget::Time(54_000)), (false, false));
-    assert_eq!(at(RestoreTarget::End), (false, true));
-    add(moment(55), moment(57), Some(users(true)));
-    assert_eq!(at(RestoreTarget::End), (true, false));
-}
-
-fn resume(directory: Directory) -> Recorder {
-    let schedule = Schedule { keep: None, snapshot_every: Duration::from_secs(60) };
-    let out = Printer::new(Format::Simple, false);
-    Recorder::resume(directory, Storage::Archive, schedule, out).expect("valid files")
+    let found = [1, 2, 3, 4, 5, 6].map(|revision| at(RestoreTarget::Revision(revision)));
+    assert_eq!(found, [(1, true), (1, true), (1, true), (22, false), (22, true), (46, false)]);
+    let found = [18, 21, 23, 45, 47].map(|second| at(RestoreTarget::Time(second * 1000)));
+    assert_eq!(found, [(1, false), (1, true), (22, false), (22, true), (46, false)]);
+    assert_eq!(at(RestoreTarget::End), (46, true));
 }
 
 #[test]
-fn an_archiver_resumes_only_the_users_of_its_current_source() {
-    let archive = archive("10=2");
-    let directory = || Directory::open(archive.path()).expect("not locked");
-    let auth_revision = |recorder: &Recorder| recorder.users().expect("it keeps users").revision();
-    let mut backup = Backup::default();
-    backup.control.change(&Control::Auth(Auth { revision: 7, ..Auth::default() }));
-    let at = Moment { revision: 2, time_ms: 10_000 };
-    let users = Some(Users::of(&backup));
-    let file = UsersFile { after: at, before: at, users, snapshots: Vec::new() };
-    directory().add_users(&file, CLUSTERS).expect("written");
-    fs::remove_file(directory().files().expect("a list").snapshot(1)).expect("removed");
-
-    let mut recorder = resume(directory());
-    assert_eq!(auth_revision(&recorder), 7);
-    // It stops before the first snapshot of a cluster that was restored from an earlier point.
-    recorder.skip_to(ClusterIdentity { incarnation: 8, ..SOURCE }, 100).expect("written");
-    recorder.persist().expect("written");
-    drop(recorder);
-    assert!(auth_revision(&resume(directory())) < 7);
-}
-
-#[test]
-fn an_archiver_resumes_with_an_incarnation_that_only_its_users_have() {
-    let path = tempfile::tempdir().expect("a temporary directory");
-    let directory = Directory::open(path.path()).expect("a new archive");
-    let first = ClusterIdentity { incarnation: 0, ..SOURCE };
-    let mut writer = directory.begin(Clusters { source: first, first }, 2, 0).expect("a file");
-    writer.changes(&changes(2, "a"), 0).expect("written");
-    directory.end(&mut writer).expect("written");
-    let at = Moment { revision: 2, time_ms: 0 };
-    let file = UsersFile { after: at, before: at, users: None, snapshots: Vec::new() };
-    directory.add_users(&file, Clusters { source: SOURCE, first }).expect("written");
-    assert_eq!(resume(directory).clusters().source, SOURCE);
+fn old_files_and_old_incarnations_expire() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let bucket = BucketFlags::default().archive(directory.path()).expect("a directory");
+    let chain = |incarnation, snapshots: &[(i64, u64)]| {
+        let mut chain = Chain::new(&bucket, ClusterIdentity { incarnation, ..SOURCE });
+        for &(number, time_s) in snapshots {
+            chain.written = SystemTime::UNIX_EPOCH + Duration::from_secs(time_s);
+            chain.snapshots.insert(SnapshotName { number, revision: 1 }, chain.written);
+            chain.changes.extend([number, number + 1]);
+        }
+        chain
+    };
+    // The clock jumps ahead by a year before the last one.
+    let own = [(1, 100), (3, 200), (5, 250), (7, 31_000_000)];
+    let chains = [chain(6, &[(1, 50)]), chain(SOURCE.incarnation, &own)];
+    let expired = |keep_s| {
+        let keep = Duration::from_secs(keep_s);
+        let names = chain::expired(&chains, SOURCE, keep, Duration::from_secs(100));
+        names.iter().map(|name| name.replace('0', "")).collect::<Vec<_>>().join(" ")
+    };
+    let old = "9-6/1-1.snapshot 9-6/1.changes 9-6/2.changes";
+    assert_eq!(expired(251), "", "the old incarnation is needed for the time before 1");
+    assert_eq!(expired(151), old, "1 is needed for the time before 3");
+    assert_eq!(expired(150), format!("{old} 9-7/1-1.snapshot 9-7/1.changes 9-7/2.changes"));
+    assert!(expired(1).ends_with("9-7/4.changes"), "{}", expired(1));
 }
 
 #[test]
@@ -263,12 +160,8 @@ fn changes_that_no_cluster_could_have_had_are_corrupt_despite_their_checksums() 
         ("a later creation", with(|kv| kv.create_revision = 4)),
         ("a negative version", with(|kv| kv.version = -1)),
     ] {
-        let archive = archive("10=2");
-        let open = || Files::list(archive.path())?.last_changes().map(|it| it.expect("a file"));
-        let mut writer = Writer::resume(&open().expect("a file")).expect("an open file");
-        writer.changes(&second, 11_000).expect("written");
-        writer.sync().expect("written");
-        let checked = open().and_then(|file| file.check());
-        assert!(matches!(checked, Err(Failure::Corrupt { .. })), "{what}");
+        let mut writer = Writer::after(&run("10=2")[0]);
+        writer.changes(&second, 11_000);
+        assert!(matches!(writer.complete(), Err(Failure::Corrupt { .. })), "{what}");
     }
 }

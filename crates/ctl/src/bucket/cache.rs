@@ -1,5 +1,5 @@
-//! A private temporary directory. Its files are large and not encrypted, so those of a process that
-//! was killed are removed by the next one.
+//! Temporary files, and a private temporary directory. Its files are large and not encrypted, so those
+//! of a process that was killed are removed by the next one.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -21,7 +21,7 @@ pub struct Cache {
 
 impl Cache {
     pub fn create() -> Result<Cache, Failure> {
-        let parent = parent();
+        let parent = temporary_directory();
         let failed = Failure::file(&parent);
         for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
             // Best effort: another process may be removing it too.
@@ -35,25 +35,19 @@ impl Cache {
         Ok(Cache { directory, _lock: lock })
     }
 
-    /// Makes an error about the content of a cached file name its object, which is under `url`.
-    pub fn name_object(mut failure: Failure, url: &Path) -> Failure {
-        if let Failure::Corrupt { path, .. }
-        | Failure::Newer { path, .. }
-        | Failure::NotABackup { path, .. } = &mut failure
-            && path.to_string_lossy().contains(PREFIX)
-        {
-            *path = url.join(path.file_name().unwrap_or_default());
-        }
-        failure
-    }
-
     pub fn path(&self) -> &Path {
         self.directory.path()
     }
 }
 
+/// Creates a file without a name, which exists as long as it is open or mapped.
+pub fn temporary_file() -> Result<File, Failure> {
+    let directory = temporary_directory();
+    tempfile::tempfile_in(&directory).map_err(Failure::file(&directory))
+}
+
 /// `$TMPDIR`, or else `/var/tmp`, because `/tmp` is often in memory.
-fn parent() -> PathBuf {
+pub fn temporary_directory() -> PathBuf {
     let on_disk = PathBuf::from("/var/tmp");
     let is_usable = rustix::fs::access(&on_disk, Access::WRITE_OK).is_ok();
     if is_usable && std::env::var_os("TMPDIR").is_none() { on_disk } else { std::env::temp_dir() }

@@ -3,15 +3,15 @@
 
 use std::cell::RefCell;
 use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read, Seek as _, Write};
 use std::path::Path;
 use std::rc::Rc;
 
 use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient};
 
+use super::cache::{temporary_directory, temporary_file};
 use crate::failure::Failure;
-use crate::print::Outcome;
 
 const MAGIC: &[u8] = b"age-encryption.org/";
 
@@ -46,8 +46,8 @@ impl Key {
 }
 
 /// Reads a file as the parts of its object.
-pub struct Parts {
-    file: File,
+pub struct Parts<R> {
+    file: R,
     /// `None` without a key, and after the end of the file.
     encryptor: Option<StreamWriter<SharedBuffer>>,
     output: SharedBuffer,
@@ -67,20 +67,20 @@ impl Write for SharedBuffer {
     }
 }
 
-impl Parts {
-    pub fn open(path: &Path, key: Option<&Key>) -> io::Result<Parts> {
+impl<R: Read> Parts<R> {
+    pub fn new(file: R, key: Option<&Key>) -> io::Result<Parts<R>> {
         let output = SharedBuffer::default();
         let encryptor = match key {
             Some(key) => Some(key.encryptor()?.wrap_output(output.clone())?),
             None => None,
         };
-        Ok(Parts { file: File::open(path)?, encryptor, output })
+        Ok(Parts { file, encryptor, output })
     }
 
     /// The next `len_bytes`, or fewer at the end. Some stores require parts of equal size.
     pub fn next(&mut self, len_bytes: u64) -> io::Result<Vec<u8>> {
         while (self.output.0.borrow().len() as u64) < len_bytes {
-            let mut input = (&self.file).take(READ_BYTES);
+            let mut input = (&mut self.file).take(READ_BYTES);
             let read_bytes = match &mut self.encryptor {
                 Some(encryptor) => io::copy(&mut input, encryptor)?,
                 None => io::copy(&mut input, &mut self.output)?,
@@ -99,16 +99,17 @@ impl Parts {
     }
 }
 
-/// Turns `raw`, a copy of the object at `url`, into the file `path`. Fails unless the object is
-/// encrypted exactly if there is a key.
-pub fn unwrap(raw: &Path, path: &Path, key: Option<&Key>, url: &str) -> Outcome {
+/// Returns the content of `raw`, a copy of the object at `url`. Fails unless the object is encrypted
+/// exactly if there is a key.
+pub fn unwrap(mut raw: File, key: Option<&Key>, url: &str) -> Result<File, Failure> {
     let rejected = |why| Err(Failure::Rejected(format!("{url} {why}")));
     let corrupt = |why| Err(Failure::Corrupt { path: url.into(), why });
-    let mut input = BufReader::new(File::open(raw).map_err(Failure::file(raw))?);
-    let is_encrypted = input.fill_buf().map_err(Failure::file(raw))?.starts_with(MAGIC);
+    raw.rewind().map_err(Failure::file(url.as_ref()))?;
+    let mut input = BufReader::new(raw);
+    let is_encrypted = input.fill_buf().map_err(Failure::file(url.as_ref()))?.starts_with(MAGIC);
     let key = match key {
         None if is_encrypted => return rejected("is encrypted, and needs a --key-file"),
-        None => return fs::rename(raw, path).map_err(Failure::file(path)),
+        None => return Ok(input.into_inner()),
         Some(_) if !is_encrypted => return rejected("is not encrypted, but there is a --key-file"),
         Some(key) => key,
     };
@@ -118,13 +119,13 @@ pub fn unwrap(raw: &Path, path: &Path, key: Option<&Key>, url: &str) -> Outcome 
         Err(DecryptError::NoMatchingKeys) => return rejected("is encrypted with another key"),
         Err(error) => return corrupt(error.to_string()),
     };
-    let mut output = File::create(path).map_err(Failure::file(path))?;
+    let mut output = temporary_file()?;
     match io::copy(&mut plain, &mut output) {
-        Ok(_) => fs::remove_file(raw).map_err(Failure::file(raw)),
+        Ok(_) => Ok(output),
         Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
             corrupt(error.to_string())
         }
-        Err(error) => Err(Failure::file(path)(error)),
+        Err(error) => Err(Failure::file(&temporary_directory())(error)),
     }
 }
 
@@ -141,19 +142,17 @@ mod tests {
 
     #[test]
     fn only_the_whole_object_with_its_key_gives_the_file() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let [path, raw] = ["file", "raw"].map(|name| directory.path().join(name));
         let content = b"secret".repeat(30_000);
-        fs::write(&path, &content).expect("written");
         let key = new_key();
-        let mut parts = Parts::open(&path, Some(&key)).expect("a file");
+        let mut parts = Parts::new(&content[..], Some(&key)).expect("a file");
         let parts = [(); 4].map(|()| parts.next(70_000).expect("read"));
         assert!(matches!(parts.each_ref().map(Vec::len), [70_000, 70_000, 40_001..70_000, 0]));
         let object = parts.concat();
 
         let read = |object: &[u8], key| {
-            fs::write(&raw, object).expect("written");
-            unwrap(&raw, &path, key, "it").map(|()| fs::read(&path).expect("a file"))
+            let mut raw = temporary_file().expect("a file");
+            raw.write_all(object).expect("written");
+            unwrap(raw, key, "it").map(|file| crate::file::map(&file).expect("a file"))
         };
         assert!(read(&object, Some(&key)).expect("decrypted") == content);
         let other = new_key();

@@ -1,7 +1,8 @@
-//! Object storage. The commands map their files, so objects pass through a temporary directory.
+//! Object storage: an S3 bucket, or a directory behind the same interface. The commands map their files,
+//! so the objects of a bucket pass through temporary files.
 //!
-//! - this module: `s3://` URLs, and transfers between files and objects
-//! - `cache`: that directory
+//! - this module: `s3://` URLs and paths, and transfers between files and objects
+//! - `cache`: temporary files
 //! - `encryption`: the age format
 //!
 //! Credentials, the region and the endpoint come from the `AWS_*` variables.
@@ -10,24 +11,26 @@ mod cache;
 mod encryption;
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use futures_util::TryStreamExt as _;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::{
-    ClientConfigKey, Error, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt as _, PutMode,
-    RetryConfig,
+    ClientConfigKey, Error, GetOptions, GetResultPayload, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt as _, PutMode, RetryConfig,
 };
-use tokio::time::timeout;
+use rustix::fs::Mode;
 
 use crate::failure::Failure;
+use crate::file::{self, BackupFile};
 use crate::print::Outcome;
 use crate::progress::Progress;
-pub use cache::Cache;
+pub use cache::{Cache, temporary_directory, temporary_file};
 use encryption::{Key, Parts};
 
 /// The size of one request of a large transfer. S3 requires at least 5 MiB.
@@ -70,7 +73,36 @@ impl BucketFlags {
             key: self.key_file.as_deref().map(Key::read).transpose()?,
             store: Box::new(s3()?.with_bucket_name(name).build().map_err(invalid)?),
             url: url.trim_end_matches('/').to_owned(),
+            directory: None,
         }))
+    }
+
+    /// Opens the archive at a URL or in a directory.
+    pub fn archive(&self, argument: &Path) -> Result<Bucket, Failure> {
+        if let Some(bucket) = self.bucket(argument)? {
+            return Ok(bucket);
+        }
+        let failed = Failure::file(argument);
+        fs::read_dir(argument).map_err(&failed)?;
+        let store = LocalFileSystem::new_with_prefix(argument).map_err(|it| failed(it.into()))?;
+        Ok(Bucket {
+            store: Box::new(store.with_fsync(true).with_automatic_cleanup(true)),
+            prefix: ObjectPath::default(),
+            key: None,
+            url: argument.to_string_lossy().trim_end_matches('/').to_owned(),
+            directory: Some(argument.to_owned()),
+        })
+    }
+
+    /// Like [`BucketFlags::archive`], but creates a missing directory.
+    pub fn create_archive(&self, argument: &Path) -> Result<Bucket, Failure> {
+        if self.bucket(argument)?.is_none() {
+            // The files have every secret, and `LocalFileSystem` cannot set their mode.
+            rustix::process::umask(Mode::RWXG | Mode::RWXO);
+            fs::create_dir_all(argument).map_err(Failure::file(argument))?;
+            file::sync_parent(argument)?;
+        }
+        self.archive(argument)
     }
 
     /// Like [`BucketFlags::bucket`], for the URL of one object. Also returns its name.
@@ -85,15 +117,15 @@ impl BucketFlags {
         Ok(Some((bucket, name)))
     }
 
-    /// Returns `argument` itself, or a copy of that object, which exists as long as the cache.
-    pub async fn local_file(&self, argument: &Path) -> Result<(PathBuf, Option<Cache>), Failure> {
+    /// Opens the backup at a path or URL.
+    pub async fn open_backup(&self, argument: &Path) -> Result<BackupFile, Failure> {
         let Some((bucket, name)) = self.object(argument)? else {
-            return Ok((argument.to_owned(), None));
+            return BackupFile::open(argument);
         };
-        let cache = Cache::create()?;
-        let path = cache.path().join(name);
-        bucket.download(&path).await?;
-        Ok((path, Some(cache)))
+        let fetched =
+            bucket.fetch(&name).await?.ok_or(io::Error::new(ErrorKind::NotFound, "not found"));
+        let mapped = fetched.and_then(|it| file::map(&it)).map_err(Failure::file(argument))?;
+        BackupFile::of(argument.to_owned(), mapped)
     }
 }
 
@@ -128,78 +160,75 @@ fn s3() -> Result<AmazonS3Builder, Failure> {
     Ok(builder)
 }
 
-/// The objects directly under a prefix. Methods take the path of a local file, and the object has
-/// that file's name. Errors of the store are [`Failure::Bucket`], after a few seconds of retries.
+/// The objects under a prefix or in a directory. Their names are relative to it. An object appears
+/// only once it is complete and durable.
+///
+/// Errors of S3 are [`Failure::Bucket`], after a few seconds of retries, and may be retried further.
+/// Those of a directory are [`Failure::File`], because the state of its disk is then unknown.
 pub struct Bucket {
     store: Box<dyn ObjectStore>,
     prefix: ObjectPath,
     key: Option<Key>,
     /// Without a trailing slash.
     pub url: String,
+    directory: Option<PathBuf>,
 }
 
 impl Bucket {
-    /// The names that sort after `after`, each with the time of its upload.
-    pub async fn list(&self, after: &str) -> Result<Vec<(String, SystemTime)>, Failure> {
-        self.list_within(after, Duration::MAX).await
-    }
-
-    /// Like [`Bucket::list`], but fails if one page of names takes longer than `page_timeout`.
-    pub async fn list_within(
+    /// The objects at the top and in the subdirectories that `is_wanted` accepts, each with the time of
+    /// its upload. Others may be large or unreadable, such as `lost+found`.
+    pub async fn list(
         &self,
-        after: &str,
-        page_timeout: Duration,
+        is_wanted: impl Fn(&str) -> bool,
     ) -> Result<Vec<(String, SystemTime)>, Failure> {
-        let after = Path::new(after);
-        let prefix = Path::new("");
-        let mut objects = self.store.list_with_offset(Some(&self.prefix), &self.location(after));
-        let mut listed = Vec::new();
-        loop {
-            let Ok(next) = timeout(page_timeout, objects.try_next()).await else {
-                return Err(self.timed_out(prefix));
-            };
-            let Some(object) = next.map_err(self.failure(prefix))? else { return Ok(listed) };
-            let name = object.location.filename().unwrap_or_default();
-            if object.location == self.location(Path::new(name)) {
-                listed.push((name.to_owned(), object.last_modified.into()));
+        let top = self.store.list_with_delimiter(Some(&self.prefix)).await;
+        let mut top = top.map_err(self.failure(""))?;
+        for directory in &top.common_prefixes {
+            if directory.filename().is_some_and(&is_wanted) {
+                let listed = self.store.list(Some(directory)).try_collect::<Vec<_>>().await;
+                top.objects.extend(listed.map_err(self.failure(""))?);
             }
         }
+        let entry = |object: &ObjectMeta| {
+            let name: ObjectPath = object.location.prefix_match(&self.prefix)?.collect();
+            Some((name.into(), object.last_modified.into()))
+        };
+        Ok(top.objects.iter().filter_map(entry).collect())
     }
 
-    pub async fn has(&self, path: &Path) -> Result<bool, Failure> {
-        match self.store.head(&self.location(path)).await {
+    pub async fn has(&self, name: &str) -> Result<bool, Failure> {
+        match self.store.head(&self.location(name)).await {
             Ok(_) => Ok(true),
             Err(Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.failure(path)(error)),
+            Err(error) => Err(self.failure(name)(error)),
         }
     }
 
-    /// Uploads a file in one request, unless its object exists. Returns whether it did not. A retry
-    /// after a lost response also finds that it exists.
-    pub async fn create(&self, path: &Path) -> Result<bool, Failure> {
-        let content = Parts::open(path, self.key.as_ref()).and_then(|mut it| it.next(u64::MAX));
-        let content = content.map_err(Failure::file(path))?;
-        let location = self.location(path);
+    /// Creates an object in one request, unless it exists. Returns whether it did not. A retry after a
+    /// lost response also finds that it exists.
+    pub async fn create(&self, name: &str, content: &[u8]) -> Result<bool, Failure> {
+        let content = Parts::new(content, self.key.as_ref())?.next(u64::MAX)?;
+        let location = self.location(name);
         match self.store.put_opts(&location, content.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
             Err(Error::AlreadyExists { .. }) => Ok(false),
-            Err(error) => Err(self.failure(path)(error)),
+            Err(error) => Err(self.failure(name)(error)),
         }
     }
 
     /// Fails unless an upload could begin now.
-    pub async fn check_access(&self, path: &Path) -> Outcome {
-        let upload = self.store.put_multipart(&self.location(path)).await;
+    pub async fn check_access(&self, name: &str) -> Outcome {
+        let upload = self.store.put_multipart(&self.location(name)).await;
         // Aborting needs another permission, and an upload without parts takes no space.
-        let _ = upload.map_err(self.failure(path))?.abort().await;
+        let _ = upload.map_err(self.failure(name))?.abort().await;
         Ok(())
     }
 
-    /// Uploads a file of any size. Its object appears, or is replaced, only once it is complete.
-    pub async fn upload(&self, path: &Path) -> Outcome {
-        let upload = self.store.put_multipart(&self.location(path)).await;
-        let mut upload = upload.map_err(self.failure(path))?;
-        let outcome = self.upload_parts(path, upload.as_mut()).await;
+    /// Uploads a file of any size, and replaces an object of that name.
+    pub async fn upload(&self, name: &str, file: &File) -> Outcome {
+        let upload = self.store.put_multipart(&self.location(name)).await;
+        let mut upload = upload.map_err(self.failure(name))?;
+        let outcome = self.upload_parts(name, file, upload.as_mut()).await;
         if outcome.is_err() {
             // Best effort: the original error is the one to report.
             let _ = upload.abort().await;
@@ -207,79 +236,102 @@ impl Bucket {
         outcome
     }
 
-    async fn upload_parts(&self, path: &Path, upload: &mut dyn MultipartUpload) -> Outcome {
-        let total_bytes = fs::metadata(path).map_err(Failure::file(path))?.len();
+    async fn upload_parts(
+        &self,
+        name: &str,
+        mut file: &File,
+        upload: &mut dyn MultipartUpload,
+    ) -> Outcome {
+        io::Seek::rewind(&mut file)?;
+        let total_bytes = file.metadata()?.len();
         let part_bytes = PART_BYTES.max(total_bytes / PARTS_MAX);
-        let mut parts = Parts::open(path, self.key.as_ref()).map_err(Failure::file(path))?;
-        let mut progress = Progress::new(format!("Uploading {}", self.url_of(path)));
+        let mut parts = Parts::new(file, self.key.as_ref())?;
+        let mut progress = Progress::new(format!("Uploading {}", self.url_of(name)));
         let mut done_bytes = 0;
         loop {
-            let part = parts.next(part_bytes).map_err(Failure::file(path))?;
+            let part = parts.next(part_bytes)?;
             if part.is_empty() {
-                return upload.complete().await.map(drop).map_err(self.failure(path));
+                return upload.complete().await.map(drop).map_err(self.failure(name));
             }
             done_bytes += part.len() as u64;
-            upload.put_part(part.into()).await.map_err(self.failure(path))?;
+            upload.put_part(part.into()).await.map_err(self.failure(name))?;
             progress.bytes(done_bytes, total_bytes);
         }
     }
 
-    /// Downloads an object of any size. The file gets the time of the upload. Fails if the object
-    /// is replaced meanwhile, or does not match the key.
-    pub async fn download(&self, path: &Path) -> Outcome {
-        let raw = path.with_added_extension("raw");
-        let mut file = File::create(&raw).map_err(Failure::file(&raw))?;
-        let mut progress = Progress::new(format!("Downloading {}", self.url_of(path)));
+    /// Removes what killed processes have left of objects that end in `suffix`. A bucket has its own rule
+    /// for that, but `LocalFileSystem` neither lists nor deletes its `NAME#N` files.
+    pub fn remove_incomplete(&self, subdirectory: &str, suffix: &str) {
+        let Some(directory) = &self.directory else { return };
+        for entry in fs::read_dir(directory.join(subdirectory)).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().contains(&format!("{suffix}#")) {
+                // Best effort: such a file only takes space.
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+
+    /// Returns a file with the content of an object of any size, or `None` if there is no such object.
+    /// Fails if the object is replaced meanwhile, or does not match the key.
+    pub async fn fetch(&self, name: &str) -> Result<Option<File>, Failure> {
+        let url = self.url_of(name);
+        let location = self.location(name);
+        let mut progress = Progress::new(format!("Downloading {url}"));
+        let mut copy = None;
+        let mut options = GetOptions::default();
         let mut done_bytes = 0;
-        let mut if_match = None;
-        let uploaded = loop {
-            let range = Some((done_bytes..done_bytes + PART_BYTES).into());
-            let options = GetOptions { range, if_match, ..GetOptions::default() };
-            let response = self.store.get_opts(&self.location(path), options).await;
-            if response.as_ref().is_err_and(|error| error.to_string().contains("416 Range")) {
-                let why = "it is empty".to_owned();
-                return Err(Failure::Corrupt { path: self.url_of(path).into(), why });
+        loop {
+            if self.directory.is_none() {
+                options.range = Some((done_bytes..done_bytes + PART_BYTES).into());
             }
-            let response = response.map_err(self.failure(path))?;
-            let object = response.meta.clone();
+            let response = match self.store.get_opts(&location, options.clone()).await {
+                Ok(response) => response,
+                Err(Error::NotFound { .. }) => return Ok(None),
+                Err(error) if error.to_string().contains("416 Range") => {
+                    return Err(Failure::corrupt(url, "it is empty"));
+                }
+                Err(error) => return Err(self.failure(name)(error)),
+            };
+            let mut chunks = match response.payload {
+                GetResultPayload::File(file, _) => {
+                    return encryption::unwrap(file, self.key.as_ref(), &url).map(Some);
+                }
+                GetResultPayload::Stream(chunks) => chunks,
+            };
+            let mut file = copy.map_or_else(temporary_file, Ok)?;
+            while let Some(chunk) = chunks.try_next().await.map_err(self.failure(name))? {
+                file.write_all(&chunk).map_err(Failure::file(&temporary_directory()))?;
+            }
             done_bytes = response.range.end;
-            let mut chunks = response.into_stream();
-            while let Some(chunk) = chunks.try_next().await.map_err(self.failure(path))? {
-                file.write_all(&chunk).map_err(Failure::file(&raw))?;
+            progress.bytes(done_bytes, response.meta.size);
+            if done_bytes >= response.meta.size {
+                return encryption::unwrap(file, self.key.as_ref(), &url).map(Some);
             }
-            progress.bytes(done_bytes, object.size);
-            if done_bytes >= object.size {
-                break object.last_modified;
-            }
-            if_match = object.e_tag;
-        };
-        encryption::unwrap(&raw, path, self.key.as_ref(), &self.url_of(path))?;
-        let dated = File::open(path).and_then(|file| file.set_modified(uploaded.into()));
-        dated.map_err(Failure::file(path))
+            copy = Some(file);
+            options.if_match = response.meta.e_tag;
+        }
     }
 
-    /// Deletes the objects that exist, up to a thousand with one request.
-    pub async fn delete(&self, paths: &[PathBuf]) -> Outcome {
-        let locations: Vec<_> = paths.iter().map(|path| Ok(self.location(path))).collect();
+    /// Deletes objects, up to a thousand with one request.
+    pub async fn delete(&self, names: &[String]) -> Outcome {
+        let locations: Vec<_> = names.iter().map(|name| Ok(self.location(name))).collect();
         let deleted = self.store.delete_stream(Box::pin(futures_util::stream::iter(locations)));
-        deleted.try_for_each(async |_| Ok(())).await.map_err(self.failure(Path::new("")))
+        deleted.try_for_each(async |_| Ok(())).await.map_err(self.failure(""))
     }
 
-    pub fn timed_out(&self, path: &Path) -> Failure {
-        self.failure(path)(Error::Generic { store: "S3", source: "the request timed out".into() })
+    pub fn url_of(&self, name: &str) -> String {
+        format!("{}/{name}", self.url)
     }
 
-    fn location(&self, path: &Path) -> ObjectPath {
-        let name = path.file_name().unwrap_or_default().display();
+    fn location(&self, name: &str) -> ObjectPath {
         // Joining would escape characters that are valid in a name.
         ObjectPath::parse(format!("{}/{name}", self.prefix)).expect("both parts were parsed before")
     }
 
-    fn url_of(&self, path: &Path) -> String {
-        format!("{}/{}", self.url, path.file_name().unwrap_or_default().display())
-    }
-
-    fn failure(&self, path: &Path) -> impl FnOnce(Error) -> Failure {
-        move |source| Failure::Bucket { url: self.url_of(path), source: Box::new(source) }
+    fn failure(&self, name: &str) -> impl FnOnce(Error) -> Failure {
+        move |source| match &self.directory {
+            Some(directory) => Failure::file(&directory.join(name))(source.into()),
+            None => Failure::Bucket { url: self.url_of(name), source: Box::new(source) },
+        }
     }
 }

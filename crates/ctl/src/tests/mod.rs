@@ -26,7 +26,6 @@ use super::failure::Failure;
 use super::file::{BackupFile, Kind};
 use super::print::Format;
 use super::restore::{Options, begin, restore as restore_with};
-use super::status::status;
 use super::verify::verify;
 use super::{bbolt, etcd};
 
@@ -436,4 +435,8 @@ fn backups_and_data_directories_are_verified() {
     verify(&data_dir, None).expect("as before");
     assert_eq!(verify(directory.path(), None).expect_err("not a data directory").code(), 15);
     assert_eq!(verify(&directory.path().join("none"), None).expect_err("nothing").code(), 14);
+}
+
+fn status(path: &Path) -> Result<crate::status::Status, Failure> {
+    crate::status::status(&BackupFile::open(path)?)
 }
