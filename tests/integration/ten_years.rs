@@ -149,7 +149,6 @@ fn create_old_member(place: &ServerSetup, name: &str, peers: &str) {
         at: Revision(REVISION),
         compacted: Revision(REVISION),
         control: Vec::new(),
-        origin: Default::default(),
         is_auth_enabled: false,
         fingerprint: None,
     };

@@ -59,8 +59,6 @@ impl Endpoint {
                                 status.cored_cluster_version.clear();
                                 status.cored_storage_version.clear();
                                 status.cored_incarnation = 0;
-                                status.cored_origin_cluster = 0;
-                                status.cored_origin_incarnation = 0;
                             }
                             found.push((endpoint, status));
                         }

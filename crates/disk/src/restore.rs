@@ -10,7 +10,6 @@ use std::{fs, io};
 use cored_config::Config;
 use cored_engine::checkpoint_format::Manifest;
 use cored_engine::lane::Cut;
-use cored_proto::call::ClusterIdentity;
 use cored_store::cluster::Members;
 use cored_store::format_version::{ClusterVersion, Release};
 use cored_store::mvcc::build::{FileOffset, Sink};
@@ -41,8 +40,6 @@ pub struct InitialState {
     pub compacted: Revision,
     /// Redo records of the control state.
     pub control: Vec<u8>,
-    /// See [`Control::Origin`]. The default is none.
-    pub origin: ClusterIdentity,
     pub is_auth_enabled: bool,
     /// A fingerprint of the keys: the first bytes of the backup's SHA-256. It is hashed into the
     /// new cluster ID along with the other fields. The ID therefore differs from the original
@@ -57,7 +54,6 @@ impl InitialState {
             at: backup.revision,
             compacted: backup.control.compacted,
             control: backup.records(),
-            origin: backup.control.origin,
             is_auth_enabled: backup.control.auth.is_enabled(),
             fingerprint,
         }
@@ -140,7 +136,7 @@ fn write<E: From<Error>>(
     let index_bytes = crate::sizing::index_bytes(&contents);
     blocks.0.finish().map_err(io_error).map_err(&failed)?;
     let identity = data_dir.identity().clone();
-    let InitialState { at, compacted, mut control, origin, is_auth_enabled, .. } = initial;
+    let InitialState { at, compacted, mut control, is_auth_enabled, .. } = initial;
     let lanes = usize::from(identity.lanes);
     // Record the restored state as epoch 1 (R6). A cluster that started empty can have first
     // entries with the same index and term, and only its epoch records tell it apart.
@@ -150,9 +146,6 @@ fn write<E: From<Error>>(
     // The checkpoint has the formats of this release.
     let version = ClusterVersion { release: Release::OWN, ..ClusterVersion::default() };
     redo::encode_control(&mut control, position, &Control::Version(version), Release::OLDEST);
-    if origin != ClusterIdentity::default() {
-        redo::encode_control(&mut control, position, &Control::Origin(origin), Release::OWN);
-    }
     let manifest = Manifest {
         number: CHECKPOINT_NUMBER,
         cluster: identity.cluster,

@@ -808,12 +808,6 @@ pub struct StatusResponse {
     /// 0 while it is unknown.
     #[prost(uint64, tag = "1004")]
     pub cored_incarnation: u64,
-    /// The cluster ID and the incarnation ID of this cluster's origin: the source from which it has taken over, the cluster
-    /// before a recovery, or the first cluster of the archive from which it was restored. 0 if there is none, as in a standby.
-    #[prost(uint64, tag = "1005")]
-    pub cored_origin_cluster: u64,
-    #[prost(uint64, tag = "1006")]
-    pub cored_origin_incarnation: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DowngradeInfo {

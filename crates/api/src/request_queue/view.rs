@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cored_engine::Engine;
-use cored_proto::call::ClusterIdentity;
 use cored_store::auth::Store;
 use cored_store::format_version::ClusterVersion;
 use cored_store::standby::SourceRecord;
@@ -24,8 +23,6 @@ pub struct EngineView {
     pub directory_id: u64,
     /// The cluster's incarnation ID, or 0 while it is unknown.
     pub incarnation: u64,
-    /// The history from which this cluster's data was copied, if any.
-    pub origin: ClusterIdentity,
     /// The Raft term of lane 0.
     pub term: u64,
     /// 0 if no leader is known.
@@ -73,7 +70,6 @@ impl EngineView {
         if self.auth.is_some() {
             self.incarnation = engine.membership().incarnation_at(self.directory_id);
         }
-        self.origin = engine.control().origin;
         self.term = engine.term();
         self.leader_id = engine.leader_id();
         self.follows = engine.is_standby();

@@ -162,11 +162,6 @@ impl Api {
         let ClusterVersion { release, downgrade } = self.queue.view().version;
         let is_enabled = downgrade != Downgrade::No;
         let readable_by = if status.has_newer_formats { Release::OWN } else { release };
-        // A standby succeeds its source only by a takeover. An archiver must not move to it before.
-        let origin = match &*self.queue.view() {
-            view if view.follows => ClusterIdentity::default(),
-            view => view.origin,
-        };
         Ok(pb::StatusResponse {
             header: Some(header),
             version: ETCD_VERSION.to_owned(),
@@ -190,8 +185,6 @@ impl Api {
             cored_cluster_version: release.to_string(),
             cored_storage_version: readable_by.to_string(),
             cored_incarnation: self.queue.view().incarnation,
-            cored_origin_cluster: origin.cluster_id,
-            cored_origin_incarnation: origin.incarnation,
         })
     }
 

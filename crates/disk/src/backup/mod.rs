@@ -105,8 +105,7 @@ impl Backup {
     pub fn records(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for control in self.control.controls() {
-            // The origin must follow the cluster version, which a backup does not have.
-            if !matches!(control, Control::Map { .. } | Control::Origin(_)) {
+            if !matches!(control, Control::Map { .. }) {
                 redo::encode_control(&mut out, self.revision.into(), &control, Release::OWN);
             }
         }

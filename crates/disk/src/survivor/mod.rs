@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use cored_config::Config;
 use cored_engine::replay::CheckpointState;
-use cored_proto::call::ClusterIdentity;
 use cored_store::mvcc::checkpoint::ValueSettings;
 use cored_store::redo::Configuration;
 use cored_store::types::{Position, Revision};
@@ -30,8 +29,6 @@ pub struct Survivor {
     logs: Logs<DirectDisk>,
     /// The last membership that it knows.
     pub members: Configuration,
-    /// Its cluster at the time when it was opened.
-    origin: ClusterIdentity,
     /// Last, so that it is dropped after all files are closed.
     _owner: OwnerGuard,
 }
@@ -51,20 +48,7 @@ impl Survivor {
         let checkpoint = checkpoints.checkpoint();
         let logs = data_dir.startup(&config, &directory, &state, checkpoint).open()?;
         let members = data_dir.members(&config, &logs.recovery.start)?.configuration;
-        let identity = data_dir.identity();
-        let incarnation = members.incarnation_at(identity.directory_id);
-        let origin = ClusterIdentity { cluster_id: identity.cluster, incarnation };
-        Ok(Survivor {
-            config,
-            data_dir,
-            checkpoints,
-            state,
-            directory,
-            logs,
-            members,
-            origin,
-            _owner,
-        })
+        Ok(Survivor { config, data_dir, checkpoints, state, directory, logs, members, _owner })
     }
 
     pub fn identity(&self) -> &Identity {
@@ -111,7 +95,7 @@ impl Survivor {
             data_dir.startup(&self.config, &self.directory, &self.state, checkpoint).open()?;
         let identity = data_dir.identity();
         checkpoints.set_identity(identity);
-        let frozen = replay::freeze(logs, identity, self.members, self.origin);
+        let frozen = replay::freeze(logs, identity, self.members);
         let log = identity.logs.start;
         let Some(mut build) = frozen.map_err(|source| Error::Log { log, source })? else {
             return Ok(None);

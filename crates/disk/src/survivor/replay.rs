@@ -8,7 +8,6 @@ use cored_engine::request::{Request, RequestId};
 use cored_engine::{
     BackgroundWork, CheckpointBuild, Effect, Effects, Engine, EngineSettings, Input, Memory,
 };
-use cored_proto::call::ClusterIdentity;
 use cored_store::auth::Permit;
 use cored_store::limits::Limits;
 use cored_store::redo::Configuration;
@@ -21,12 +20,11 @@ use crate::logs::{self, CoreLog, Logs};
 const NOW_MS: u64 = 0;
 
 /// Returns the build of a checkpoint with everything in `logs`, or `None` for a standby. There must
-/// be one log, and `members` must have only this member. `origin` is the cluster that it continues.
+/// be one log, and `members` must have only this member.
 pub(super) fn freeze<D: Disk>(
     logs: Logs<D>,
     identity: &Identity,
     members: Configuration,
-    origin: ClusterIdentity,
 ) -> Result<Option<Box<CheckpointBuild>>, Error> {
     let start = &logs.recovery.start;
     let (_, end) = start.committed.exposed;
@@ -54,9 +52,6 @@ pub(super) fn freeze<D: Disk>(
         let request = Input::Request(RequestId::new(1, Permit::MEMBER), Request::Checkpoint);
         build = settle(&mut engine, &mut log, vec![request])?;
         assert!(build.as_ref().is_some_and(|it| it.at >= end), "it has all that clients have seen");
-        if let Some(build) = &mut build {
-            build.set_origin(origin);
-        }
     }
     log.close()?;
     Ok(build)

@@ -13,7 +13,6 @@ use std::sync::Arc;
 pub use alarms::Alarms;
 
 use bytes::Bytes;
-use cored_proto::call::ClusterIdentity;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
@@ -42,8 +41,6 @@ pub struct ControlState {
     /// membership matches.
     pub roster: Vec<pb::Member>,
     pub standby: Standby,
-    /// See [`Control::Origin`]. The default if there is none.
-    pub origin: ClusterIdentity,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
     pub compacted: Revision,
     /// Determines which formats the members may write and send.
@@ -57,7 +54,6 @@ impl Default for ControlState {
             published: BTreeMap::new(),
             roster: Vec::new(),
             standby: Standby::default(),
-            origin: ClusterIdentity::default(),
             map: RangeMap::default(),
             leases: lease::Table::default(),
             alarms: Alarms::default(),
@@ -137,7 +133,6 @@ impl ControlState {
             }
             Control::Standby(change) => self.standby.apply(change),
             Control::Source(source) => self.standby.source = Arc::clone(source),
-            Control::Origin(origin) => self.origin = *origin,
             Control::Roster(roster) => self.roster.clone_from(roster),
             Control::Version(version) => self.version = *version,
             Control::Move { range, to } => {
@@ -147,7 +142,7 @@ impl ControlState {
                 }
             }
             Control::Epoch(epoch) => self.epoch = epoch.clone(),
-            Control::NoOp => {}
+            Control::NoOp | Control::Origin(_) => {}
         }
     }
 
@@ -189,10 +184,7 @@ impl ControlState {
         if self.version != ClusterVersion::default() {
             controls.push(Control::Version(self.version));
         }
-        // The origin and the roster must follow the cluster version, because 0.6 ignores them until then.
-        if self.origin != ClusterIdentity::default() {
-            controls.push(Control::Origin(self.origin));
-        }
+        // The roster must follow the cluster version, because 0.6 ignores it until then.
         if !self.roster.is_empty() {
             controls.push(Control::Roster(self.roster.clone()));
         }

@@ -70,8 +70,7 @@ pub enum Control {
     Standby(StandbyChange),
     /// Replaces what a standby knows about its source.
     Source(Arc<SourceRecord>),
-    /// The history from which this cluster's data was copied: a standby's source, the cluster before
-    /// a recovery, or the first cluster of an archive.
+    /// The history from which 0.6 has copied this cluster's data. It has no effect.
     Origin(ClusterIdentity),
     Version(ClusterVersion),
     /// Starts an epoch. It is the only record in its entry.

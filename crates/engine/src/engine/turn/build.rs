@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_proto::call::ClusterIdentity;
 use cored_store::format_version::Release;
 use cored_store::mvcc::Layer;
 use cored_store::mvcc::build::{Build, Cleaning, Sink};
@@ -55,13 +54,6 @@ impl CheckpointBuild {
     pub fn raise_revision(&mut self, bump: i64) {
         self.at.revision = Revision(self.at.revision.0 + bump);
         self.compact(self.at.revision);
-    }
-
-    /// Records the cluster that this one continues.
-    pub fn set_origin(&mut self, origin: ClusterIdentity) {
-        let mut record = Vec::new();
-        redo::encode_control(&mut record, self.at, &Control::Origin(origin), Release::OLDEST);
-        self.control = [&self.control[..], &record].concat().into();
     }
 
     /// Writes the segments and blocks to `sink`. Also cleans the garbage out of old segments, as
