@@ -50,7 +50,8 @@ init: true
 # Starts a new cluster from the archive at this s3:// URL. It has no effect while any member has data.
 restore:
   url: ""
-  # For `coredctl cluster init`, for example ["--at=2026-12-24T02:15:00Z"]. The default is the archive's end.
+  # For `coredctl cluster init`, for example ["--at=2026-12-24T02:15:00Z"]. The default is the archive's end. An
+  # archive with several incarnations needs "--incarnation=NAME", and the job's log lists them.
   flags: []
 
 # How the archiver and a restore reach their bucket.

@@ -25,6 +25,7 @@ metadata:
   name: {{ $name }}-backup
   labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
+  # Only one archiver may run. It exits when the cluster is replaced, and the next one archives the new cluster.
   replicas: 1
   strategy: { type: Recreate }
   # Not the members' labels, so that their services do not select this pod.
@@ -52,7 +53,8 @@ spec:
           command: [coredctl]
           args:
             - archive
-            - {{ $url | default "/backup/archive" | quote }}
+            {{- /* /backup/archive may hold an archive of 0.6, which cannot be continued. */}}
+            - {{ $url | default "/backup/incarnations" | quote }}
             - --keep={{ .Values.backup.keep }}
             {{- if and $url .Values.s3.keySecret }}
             - --key-file=/etc/cored-backup/key
