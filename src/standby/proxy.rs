@@ -59,7 +59,7 @@ enum Anonymization {
     InvalidToken,
     /// The header of etcd's JSON gateway, which makes etcd ignore the certificate (CVE-2018-16886).
     /// Used only for those 3.4 and 3.5 releases that reject an invalid token even while
-    /// authentication is disabled, because cored 0.2 ignores it and etcd logs a warning per call.
+    /// authentication is disabled, because etcd logs a warning per call.
     GatewayHeader,
 }
 

@@ -146,8 +146,6 @@ fn is_too_large(next: &Result<Option<WatchResponse>, CallError>) -> bool {
         Err(CallError::Status { message, .. }) => {
             ["message larger than max", TOO_LARGE, NO_MEMORY].iter().any(|it| message.contains(it))
         }
-        // 0.5 cancels the watcher instead.
-        Ok(Some(response)) => [TOO_LARGE, NO_MEMORY].contains(&&*response.cancel_reason),
         _ => false,
     }
 }

@@ -853,7 +853,7 @@ pub struct HashKvResponse {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotRequest {
-    /// Requests cored's native format instead of etcd's. etcd ignores this field; cored 0.2 always sends its native format.
+    /// Requests cored's native format instead of etcd's. etcd ignores this field.
     #[prost(bool, tag = "1000")]
     pub cored_native: bool,
 }
