@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::thread;
 use std::time::Duration;
 
 use cored_client::revisions::{self, Changes, Revisions};
@@ -14,10 +13,11 @@ use cored_follow::feed::{self, Download};
 use cored_follow::{Clock, EngineReply, Environment, Remote, Sleep, SourceState};
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::Revision;
+use futures_lite::future::or;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::{EngineRequest, seed};
+use super::{EngineRequest, Error, seed};
 
 /// Calls to the source, and the clock.
 pub(super) struct SourceClient {
@@ -149,19 +149,22 @@ impl feed::Session for Session {
         Ok(revisions::compacted(&self.source.client).await?)
     }
 
-    /// Runs on a separate thread, because the file I/O blocks.
     fn download(&self) -> Download<()> {
-        let (sender, download) = futures_channel::oneshot::channel();
-        let client = self.source.client.sibling();
-        let directory = self.source.directory.clone();
-        let run = move || {
-            let users = seed::users(&client(), &directory);
-            // The feed may have stopped waiting.
-            let _ = sender
-                .send(users.map_err(|error| cored_follow::Error::Rejected(error.to_string())));
-        };
-        // If the thread cannot start, the receiver is canceled.
-        let _ = thread::Builder::new().name("copy users".into()).spawn(run);
+        let (mut sender, download) = futures_channel::oneshot::channel();
+        let users = seed::users(Rc::clone(&self.source.client), self.source.directory.clone());
+        tokio::task::spawn_local(async move {
+            let canceled = async {
+                sender.cancellation().await;
+                None
+            };
+            if let Some(users) = or(canceled, async { Some(users.await) }).await {
+                // The feed may have been dropped just now.
+                let _ = sender.send(users.map_err(|error| match error {
+                    Error::Source(error) => error.into(),
+                    error => cored_follow::Error::Rejected(error.to_string()),
+                }));
+            }
+        });
         download
     }
 }

@@ -5,7 +5,9 @@
 //! behind. If the source compacts past the snapshot's revision in the meantime, replication could
 //! not resume from it, so the copy is retried.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use cored_client::{Client, ClusterIdentity, revisions, runtime, snapshot};
@@ -20,17 +22,16 @@ use cored_store::mvcc::checkpoint::Contents;
 use cored_store::standby::{SourceRecord, Standby};
 use cored_store::types::Revision;
 use memmap2::Mmap;
-use tokio::runtime::LocalRuntime;
 
 use super::Error;
 
 /// Seeds `config.data_dir`, which must not contain member data, from the cluster of `client`. Blocks the
 /// thread.
 pub(super) fn copy(config: &Config, client: &Client) -> Result<(), Error> {
-    let runtime = &runtime()?;
+    let runtime = runtime()?;
     loop {
         tracing::info!("copying the source");
-        let file = snapshot(runtime, client, &config.data_dir)?;
+        let file = runtime.block_on(snapshot(client, &config.data_dir))?;
         let is_native = checkpoint_format::Snapshot::has_magic(&file);
         let mut source = client.pin().get();
         if !is_native && source.incarnation == 0 {
@@ -67,27 +68,31 @@ pub(super) fn copy(config: &Config, client: &Client) -> Result<(), Error> {
     }
 }
 
-/// Copies only users and roles. Blocks the thread.
-pub(super) fn users(client: &Client, directory: &Path) -> Result<Snapshot<()>, Error> {
-    let file = snapshot(&runtime()?, client, directory)?;
-    let backup = if checkpoint_format::Snapshot::has_magic(&file) {
-        native::Snapshot::open(file.clone())?.backup
-    } else {
-        etcd::Snapshot::open(&file)?.backup
+/// Copies only users and roles.
+pub(super) async fn users(client: Rc<Client>, directory: PathBuf) -> Result<Snapshot<()>, Error> {
+    let file = snapshot(&client, &directory).await?;
+    // Opening a snapshot reads the disk, for which the proxy on this thread must not wait.
+    let read = move || {
+        let backup = if checkpoint_format::Snapshot::has_magic(&file) {
+            native::Snapshot::open(file.clone())?.backup
+        } else {
+            etcd::Snapshot::open(&file)?.backup
+        };
+        Ok(Snapshot { revision: backup.revision, users: backup.control.auth, file: () })
     };
-    Ok(Snapshot { revision: backup.revision, users: backup.control.auth, file: () })
+    tokio::task::spawn_blocking(read).await.map_err(io::Error::from)?
 }
 
 /// Downloads and maps a snapshot of the source, without its checksum.
-fn snapshot(runtime: &LocalRuntime, client: &Client, directory: &Path) -> Result<Bytes, Error> {
+async fn snapshot(client: &Client, directory: &Path) -> Result<Bytes, Error> {
     let file = files::unnamed(directory)?;
-    runtime
-        .block_on(snapshot::download(client, snapshot::Format::Native, &file, |_, _| ()))
-        .map_err(|error| match error {
+    snapshot::download(client, snapshot::Format::Native, &file, |_, _| ()).await.map_err(
+        |error| match error {
             snapshot::Error::Server(error) => Error::Source(error),
             snapshot::Error::File(error) => Error::Io(error),
             snapshot::Error::Corrupt(_) => Error::Checksum,
-        })?;
+        },
+    )?;
     // SAFETY: no other process can open the file, and this one does not change it any more.
     let mapped = unsafe { Mmap::map(&file)? };
     let bytes = mapped.len() - snapshot::SHA256_BYTES;

@@ -142,27 +142,19 @@ impl Client {
         &self.pin
     }
 
-    /// A client of the same cluster with a connection of its own, if possible to the same endpoint.
-    pub fn another(&self) -> Client {
-        self.sibling()()
-    }
-
-    /// Like [`Client::another`], for another thread, which must create the client itself.
-    pub fn sibling(&self) -> impl FnOnce() -> Client + Send + use<> {
-        let settings = self.settings.clone();
-        let pin = self.pin.clone();
-        let next = self.next.clone();
-        let avoided = self.avoided.clone();
-        move || Client { pin, next, avoided, ..Client::new(settings) }
-    }
-
     /// Connects, and returns a client that never reconnects. What one of its calls has found out
     /// about the server thus holds for the later ones, even if a copy of the cluster with the same
     /// identity takes its address. The next session prefers another endpoint.
     pub async fn session(&self) -> Result<Client, Error> {
         let login = self.connect_any(Instant::now() + self.settings.command_timeout).await?;
         let held = Some(login.connection.clone());
-        let session = Client { held, open: Some(login).into(), ..self.another() };
+        let session = Client {
+            held,
+            open: Some(login).into(),
+            next: self.next.clone(),
+            avoided: self.avoided.clone(),
+            ..Client::new(self.settings.clone()).pinned(&self.pin)
+        };
         self.next.update(|index| index + 1);
         Ok(session)
     }

@@ -57,7 +57,10 @@ pub async fn download(
         bytes += blob.len() as u64;
         progress(bytes, bytes.saturating_add(remaining_bytes));
         if bytes >= synced_bytes + SYNC_BYTES {
-            file.sync_data().map_err(Error::File)?;
+            // The thread's other calls continue meanwhile.
+            let copy = file.try_clone().map_err(Error::File)?;
+            let synced = tokio::task::spawn_blocking(move || copy.sync_data()).await;
+            synced.map_err(io::Error::from).flatten().map_err(Error::File)?;
             synced_bytes = bytes;
         }
         // Hold back the last bytes, which may turn out to be the checksum.

@@ -111,7 +111,6 @@ impl feed::Session for Session {
 
     fn download(&self) -> Download<SavedSnapshot> {
         let path = self.source.snapshot.clone().expect("a sink with users has a place for them");
-        // Another connection could reach a fork of the source that has its identity.
         let client = Rc::clone(&self.source.client);
         let (mut sender, download) = futures_channel::oneshot::channel();
         let saved = async move {

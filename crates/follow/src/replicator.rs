@@ -2,7 +2,6 @@
 //! on every member, but only the leader makes progress, because the engine rejects imports
 //! elsewhere. Whatever must outlive an attempt is in the replicated [`SourceRecord`].
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use futures_channel::mpsc::Receiver;
 use futures_lite::StreamExt as _;
 use futures_lite::future::{or, poll_once};
 
-use super::feed::{self, Downloads, Feed, Polled, Work};
+use super::feed::{self, Feed, Polled, Work};
 use super::monitor::Source;
 use super::{Command, EngineReply, Environment, Error, OperatorRequest, Options, Remote, until};
 
@@ -82,9 +81,8 @@ impl<'a, E: Environment> Replicator<'a, E> {
     /// Replicates until this cluster has taken over.
     pub(super) async fn run(&mut self, commands: &mut Receiver<OperatorRequest>) {
         let mut last = String::new();
-        let downloads = Rc::default();
         while self.follows {
-            let Err(error) = self.follow(commands, Rc::clone(&downloads)).await else { continue };
+            let Err(error) = self.follow(commands).await else { continue };
             if !self.follows {
                 break;
             }
@@ -183,15 +181,11 @@ impl<'a, E: Environment> Replicator<'a, E> {
     }
 
     /// Replicates until an error occurs or this cluster has taken over.
-    async fn follow(
-        &mut self,
-        commands: &mut Receiver<OperatorRequest>,
-        downloads: Rc<Downloads<()>>,
-    ) -> Result<(), Error> {
+    async fn follow(&mut self, commands: &mut Receiver<OperatorRequest>) -> Result<(), Error> {
         self.begin().await?;
         let source = self.source;
         let session = source.unless_lost(self.environment.connect()).await?;
-        let mut feed = source.unless_lost(Feed::open(session, downloads, self)).await?;
+        let mut feed = source.unless_lost(Feed::open(session, self)).await?;
         let ended = self.replicate(&mut feed, commands).await;
         if let Err(Error::Source(_) | Error::SourceLost(_)) = ended {
             feed.close(self).await?;

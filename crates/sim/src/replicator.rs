@@ -320,7 +320,7 @@ impl Session for SimulatedSession {
         Ok(self.environment.0.source.borrow().compacted().0)
     }
 
-    /// Sometimes reaches a copy of the source that a stranger has changed.
+    /// Sometimes a proxy sends it to a copy of the source that a stranger has changed.
     fn download(&self) -> Download<()> {
         let shared = &self.environment.0;
         let source = shared.source.borrow();

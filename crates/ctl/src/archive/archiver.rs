@@ -252,7 +252,7 @@ impl Archiver<'_> {
         self.check_is_source(session.identity())?;
         let begin = || Recorder::begin(queue, schedule.snapshot_every, self.chain.source, latest);
         let recorder = self.recorder.get_or_insert_with(begin);
-        let mut feed = Feed::open(session, Rc::default(), recorder).await?;
+        let mut feed = Feed::open(session, recorder).await?;
         recorder.note_connected(feed.opened_at);
         loop {
             let work = feed.wait().await?;

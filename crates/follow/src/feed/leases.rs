@@ -74,14 +74,6 @@ pub(super) fn lease_ids(revisions: &[Changes]) -> Vec<LeaseId> {
     BTreeSet::from_iter(ids).into_iter().collect()
 }
 
-/// Those of a batch's `leases` to which one of its revisions attaches keys.
-pub fn leases_in(changes: &Changes, leases: &[LeaseTtl]) -> Vec<LeaseTtl> {
-    let ids: BTreeSet<i64> =
-        changes.events.iter().flat_map(|it| &it.kv).map(|kv| kv.lease).collect();
-    let find = |id| leases.binary_search_by_key(&LeaseId(id), |lease| lease.id).ok();
-    ids.into_iter().filter_map(find).map(|index| leases[index]).collect()
-}
-
 /// A lease's granted and remaining TTL at the source. The first is 0 if it is gone or being revoked.
 async fn times(
     source: &impl Remote,

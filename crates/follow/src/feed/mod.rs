@@ -20,7 +20,6 @@ mod users;
 
 use std::collections::BTreeSet;
 use std::mem;
-use std::rc::Rc;
 use std::time::Duration;
 
 use cored_proto::call::ClusterIdentity;
@@ -33,10 +32,12 @@ use futures_lite::future::{or, poll_once};
 use prost::Message;
 
 use super::{Clock, Error, Remote};
+pub use leases::LeaseTtl;
 use leases::lease_ids;
-pub use leases::{LeaseTtl, leases_in};
 pub(crate) use leases::{RECHECKED_AT_TAKEOVER, RECHECKED_PER_POLL};
-pub use users::{Download, Downloads, Snapshot, has_users};
+use users::PendingDownload;
+pub(crate) use users::has_users;
+pub use users::{Download, Snapshot};
 
 /// Limits on one batch of revisions. The byte limit is soft.
 const BATCH_BYTES: usize = 1 << 20;
@@ -64,7 +65,7 @@ pub trait Session: Remote + Clock {
     /// The source's compaction revision, or 0 if that is unknown.
     async fn compacted(&self) -> Result<i64, Error>;
 
-    /// Starts downloading a snapshot. It takes another connection, so that it delays no revision.
+    /// Starts downloading a snapshot, while the other calls continue.
     fn download(&self) -> Download<Self::File>;
 }
 
@@ -102,7 +103,7 @@ pub trait Sink<File> {
     async fn set_limits(&mut self, limits: Vec<Limit>) -> Result<(), Error>;
 
     /// Whether to download a snapshot, which is the only place that has the password hashes. Each poll
-    /// asks, with the result of [`has_users`].
+    /// asks, and says whether the source has the sink's users, if that can be determined.
     fn wants_snapshot(&mut self, has_users: Option<bool>) -> Result<bool, Error> {
         Ok(has_users == Some(false))
     }
@@ -132,7 +133,9 @@ pub struct Polled {
 
 pub struct Feed<S: Session> {
     session: S,
-    downloads: Rc<Downloads<S::File>>,
+    download: Option<PendingDownload<S::File>>,
+    /// Users that change all the time must not keep the source busy with snapshots.
+    next_download: Duration,
     /// The source's revision when this feed was opened.
     pub opened_at: Revision,
     next_poll: Duration,
@@ -152,11 +155,7 @@ pub struct Feed<S: Session> {
 
 impl<S: Session> Feed<S> {
     /// Fails unless the source continues the history of `sink`.
-    pub async fn open(
-        mut session: S,
-        downloads: Rc<Downloads<S::File>>,
-        sink: &mut impl Sink<S::File>,
-    ) -> Result<Feed<S>, Error> {
+    pub async fn open(mut session: S, sink: &mut impl Sink<S::File>) -> Result<Feed<S>, Error> {
         let opened_at = latest(&session, sink.revision()).await?;
         // The watch comes first, because the source may compact during a long verification.
         session.watch(sink.revision()).await?;
@@ -178,7 +177,8 @@ impl<S: Session> Feed<S> {
             received: Vec::new(),
             has_failed: false,
             session,
-            downloads,
+            download: None,
+            next_download: Duration::ZERO,
             opened_at,
             awaited: None,
             leases: sink.lease_ids().await?.into_iter().collect(),

@@ -1,11 +1,9 @@
 //! The source's users, roles and limits. Password hashes are only available in a snapshot, so a change
 //! of the users needs a full download.
 //!
-//! That download has its own connection, which an old copy of the cluster could take, with the same
-//! identity and a stranger's users. A snapshot is therefore accepted only if it lies between two
-//! states that the verified connection has shown.
+//! That download uses the verified connection, because another one could reach a copy of the cluster
+//! with the same identity and a stranger's users.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,20 +26,7 @@ pub struct Snapshot<File> {
 /// A download in progress. Dropping it cancels that.
 pub type Download<File> = oneshot::Receiver<Result<Snapshot<File>, Error>>;
 
-/// The download of a sink, which outlives a feed, because it can take minutes.
-pub struct Downloads<File> {
-    pending: Cell<Option<PendingDownload<File>>>,
-    /// Users that change all the time must not keep the source busy with snapshots.
-    not_before: Cell<Duration>,
-}
-
-impl<File> Default for Downloads<File> {
-    fn default() -> Downloads<File> {
-        Downloads { pending: Cell::new(None), not_before: Cell::default() }
-    }
-}
-
-struct PendingDownload<File> {
+pub(super) struct PendingDownload<File> {
     download: Download<File>,
     began: Duration,
     began_ms: u64,
@@ -63,27 +48,25 @@ impl<S: Session> Feed<S> {
 
     /// Passes on a finished download, or else starts one if the sink wants it.
     pub(super) async fn poll_users(&mut self, sink: &mut impl Sink<S::File>) -> Result<(), Error> {
-        if let Some(mut pending) = self.downloads.pending.take() {
+        if let Some(mut pending) = self.download.take() {
             match pending.download.try_recv().transpose() {
                 Some(result) => return self.finish_download(&pending, result, sink).await,
-                None => self.downloads.pending.set(Some(pending)),
+                None => self.download = Some(pending),
             }
         }
         let Some(users) = sink.users() else { return Ok(()) };
         let has_users = has_users(&self.session, users).await?;
         let is_wanted = sink.wants_snapshot(has_users)?;
-        let mut pending = self.downloads.pending.take();
-        if pending.is_none() && is_wanted && self.session.now() >= self.downloads.not_before.get() {
-            pending = Some(self.begin_download(sink.revision()).await?);
+        if self.download.is_none() && is_wanted && self.session.now() >= self.next_download {
+            self.download = Some(self.begin_download(sink.revision()).await?);
         }
-        self.downloads.pending.set(pending);
         Ok(())
     }
 
     /// Copies users and roles now, unless they are known to be the source's.
     pub async fn copy_users(&mut self, sink: &mut impl Sink<S::File>) -> Result<(), Error> {
         // A download in progress may be missing the latest changes.
-        self.downloads.pending.set(None);
+        self.download = None;
         let Some(users) = sink.users() else { return Ok(()) };
         if has_users(&self.session, users).await? == Some(true) {
             return Ok(());
@@ -105,17 +88,18 @@ impl<S: Session> Feed<S> {
     }
 
     async fn finish_download(
-        &self,
+        &mut self,
         pending: &PendingDownload<S::File>,
         result: Result<Result<Snapshot<S::File>, Error>, oneshot::Canceled>,
         sink: &mut impl Sink<S::File>,
     ) -> Result<(), Error> {
         // A download is noticed only at the next poll, so a short one causes no pause.
         let now = self.session.now();
-        self.downloads.not_before.set(now + (now - pending.began).saturating_sub(POLL_INTERVAL));
+        self.next_download = now + (now - pending.began).saturating_sub(POLL_INTERVAL);
         let stopped = |_| Error::Rejected("cannot start downloading a snapshot".to_owned());
         let snapshot = result.map_err(stopped)??;
 
+        // A proxy can send each call of one connection to another server.
         let revisions = pending.revision..=latest(&self.session, sink.revision()).await?;
         let mut fits = revisions.contains(&snapshot.revision);
         if let Some(before) = pending.auth_revision
@@ -137,7 +121,7 @@ impl<S: Session> Feed<S> {
 /// Fails with [`Error::Diverged`] if it has earlier ones. A change of the users has no revision of the
 /// keys, so only this shows that a copy from before it has taken the source's place. A member that
 /// merely lags is excluded by the linearizable read with which each poll begins.
-pub async fn has_users(source: &impl Remote, users: &Store) -> Result<Option<bool>, Error> {
+pub(crate) async fn has_users(source: &impl Remote, users: &Store) -> Result<Option<bool>, Error> {
     if let Some(pb::AuthStatusResponse { enabled, auth_revision, .. }) = auth_status(source).await?
     {
         if !users.is_empty() && auth_revision < users.revision() {
