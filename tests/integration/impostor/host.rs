@@ -62,7 +62,8 @@ pub fn identity_flags(name: &str, peer_url: &str, cluster: &str) -> Vec<String> 
 /// Whether a file in `directory` contains `text`. Skips the entries that match `excluded`.
 pub fn has_text(directory: &Path, text: &str, excluded: &[&str]) -> bool {
     let mut grep = Command::new("grep");
-    for pattern in excluded {
+    // The disk reserve is large, and has only zeros.
+    for pattern in excluded.iter().chain(&["reserve"]) {
         grep.args([format!("--exclude={pattern}"), format!("--exclude-dir={pattern}")]);
     }
     grep.args(["-rqsaF", text]).arg(directory).status().expect("grep runs").success()
