@@ -389,6 +389,51 @@ fn the_revision_before_a_break_in_has_the_users_from_before_it() {
 }
 
 #[test]
+fn the_first_revision_after_a_gap_has_the_users_from_before_it() {
+    let source = Server::start();
+    let directory = common::directory();
+    let path = directory.path();
+    stop(archive(path, source.port(), "Snapshot saved"));
+    source.put("key", "compacted");
+    let good = source.put("key", "good");
+    for words in [&["compact", &good.to_string()][..], &["role", "add", "intruder"]] {
+        common::ctl::run(&[source.port()], words).expect("done");
+    }
+    let archiver = archive(path, source.port(), "Snapshot saved");
+    wait_for_revision(path, source.put("key", "bad"));
+    stop(archiver);
+
+    let has_intruder = |restored: &Server| {
+        common::ctl::run(&[restored.port()], &["role", "list"])
+            .expect("a list")
+            .contains("intruder")
+    };
+    let (restored, printed) =
+        try_restore(path, &[&format!("--revision={good}")]).expect("restored");
+    assert_eq!(restored.get("key").as_deref(), Some("good"));
+    assert!(!has_intruder(&restored) && printed.contains("before the gap"), "{printed}");
+    assert!(has_intruder(&restore(path, &[]).expect("restored")));
+}
+
+#[test]
+fn foreign_files_do_not_displace_an_intact_chain() {
+    let directories = [common::directory(), common::directory()];
+    for (directory, writes) in directories.iter().zip([1, 5]) {
+        let source = Server::start();
+        (0..writes).for_each(|_| _ = source.put("key", &writes.to_string()));
+        stop(archive(directory.path(), source.port(), "Snapshot saved"));
+    }
+    let [own, other] = directories.each_ref().map(|it| it.path());
+    fs::write(own.join("0000000000000000000.changes"), "of release 0.6").expect("written");
+    let snapshot = files(other, "snapshot").remove(0);
+    let name = snapshot.file_name().expect("a file");
+    let subdirectory = incarnations(own).into_iter().find(|it| it.is_dir()).expect("a chain");
+    fs::copy(&snapshot, subdirectory.join(name)).expect("copied");
+    let (restored, _) = try_restore(own, &["--salvage"]).expect("salvaged");
+    assert_eq!(restored.get("key").as_deref(), Some("1"));
+}
+
+#[test]
 fn a_point_needs_no_later_file_and_a_salvage_says_what_is_missing() {
     let source = Server::start();
     let directory = common::directory();

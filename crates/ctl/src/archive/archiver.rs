@@ -92,10 +92,11 @@ pub async fn run(
 /// Checks the store, and returns the chain of the cluster to archive.
 async fn open_chain<'a>(bucket: &'a Bucket, client: &Client) -> Result<Chain<'a>, Failure> {
     let chains = chain::list(bucket).await?;
-    // A new chain must not get another key than the others.
+    // New files must not get another key than the others. A single file may also be corrupt.
     if let Some(latest) = chains.last()
-        && let Some(number) = latest.changes.last()
-        && let Err(failure @ Failure::Rejected(_)) = latest.read(*number).await
+        && let Some((first, last)) = latest.changes.first().zip(latest.changes.last())
+        && let Err(Failure::Rejected(_)) = latest.read(*first).await
+        && let Err(failure @ Failure::Rejected(_)) = latest.read(*last).await
     {
         return Err(failure);
     }

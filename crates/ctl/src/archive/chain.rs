@@ -50,13 +50,11 @@ pub struct Chain<'a> {
 /// Lists the chains, the most recently written one last. Unrelated objects are ignored.
 pub async fn list(bucket: &Bucket) -> Result<Vec<Chain<'_>>, Failure> {
     let mut chains = BTreeMap::new();
+    let mut has_old_files = false;
     for (name, time) in bucket.list(|directory| parse_source(directory).is_some()).await? {
         let Some((directory, name)) = name.split_once('/') else {
-            if name.split_once('.').is_some_and(|(number, _)| parse_number(number).is_some()) {
-                let why = "it is an archive of 0.6 or earlier, or only a subdirectory of an archive. \
-                    Restore an old archive with coredctl 0.6, and archive to a new directory or prefix";
-                return Err(Failure::Newer { path: bucket.url.clone().into(), why: why.into() });
-            }
+            has_old_files |=
+                name.split_once('.').is_some_and(|(number, _)| parse_number(number).is_some());
             continue;
         };
         let Some(source) = parse_source(directory) else { continue };
@@ -72,6 +70,11 @@ pub async fn list(bucket: &Bucket) -> Result<Vec<Chain<'_>>, Failure> {
     }
     let mut chains: Vec<Chain<'_>> = chains.into_values().collect();
     chains.retain(|chain| !chain.changes.is_empty() || !chain.snapshots.is_empty());
+    if has_old_files && chains.is_empty() {
+        let why = "it is an archive of 0.6 or earlier, or only a subdirectory of an archive. Restore \
+            an old archive with coredctl 0.6, and archive to a new directory or prefix";
+        return Err(Failure::Newer { path: bucket.url.clone().into(), why: why.into() });
+    }
     chains.sort_by_key(|chain| chain.written);
     Ok(chains)
 }

@@ -41,20 +41,35 @@ impl Inspect {
         let verifies = matches!(self, Inspect::Verify(_));
         let (Inspect::List(place) | Inspect::Verify(place)) = self;
         let bucket = flags.archive(&place.path)?;
-        let chains = chain::list(&bucket).await?;
-        for chain in select(&bucket, &chains, place.incarnation.as_deref())? {
-            let contents = Contents::read(chain, verifies).await?;
-            out.line(format_args!("incarnation {}", chain.name()))?;
-            contents.show(chain, out)?;
-            if verifies {
-                let end = search::find(chain, RestoreTarget::End, false).await?;
-                if let Some(warning) = end.users(&end.snapshot.backup()?)?.warning {
-                    eprintln!("Warning: {warning}.");
-                }
+        let mut chains = chain::list(&bucket).await?;
+        let name = place.incarnation.as_deref();
+        let mut inspected = inspect(select(&bucket, &chains, name)?, verifies, out).await;
+        if let Err(Failure::Corrupt { .. }) = inspected {
+            // The archiver may have expired files since they were listed.
+            let listed = std::mem::replace(&mut chains, chain::list(&bucket).await?);
+            let oldest = |chain: &Chain<'_>| chain.snapshots.keys().next().copied();
+            if !listed.iter().map(oldest).eq(chains.iter().map(oldest)) {
+                inspected = inspect(select(&bucket, &chains, name)?, verifies, out).await;
             }
         }
+        inspected?;
         if verifies { out.line("intact") } else { Ok(()) }
     }
+}
+
+async fn inspect(chains: &[Chain<'_>], verifies: bool, out: &Printer) -> Outcome {
+    for chain in chains {
+        let contents = Contents::read(chain, verifies).await?;
+        out.line(format_args!("incarnation {}", chain.name()))?;
+        contents.show(chain, out)?;
+        if verifies {
+            let end = search::find(chain, RestoreTarget::End, false).await?;
+            if let Some(warning) = end.users(&end.snapshot.backup()?)?.warning {
+                eprintln!("Warning: {warning}.");
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The chain with this name, or else all. Fails if there is none.

@@ -26,6 +26,8 @@ pub struct RestorePoint {
     /// Linked files. They may begin before the snapshot, and end after `revision`.
     pub(super) changes: Vec<ChangeFile>,
     pub(super) target: RestoreTarget,
+    /// Those from before a gap, if this point lies between that and the next snapshot.
+    pub(super) earlier_users: Option<Users>,
 }
 
 impl RestorePoint {
@@ -36,11 +38,23 @@ impl RestorePoint {
         changes: Vec<ChangeFile>,
     ) -> RestorePoint {
         let revision = changes.last().map_or(name.revision, |file| file.last);
-        RestorePoint { snapshot, revision, name, changes, target: RestoreTarget::End }
+        RestorePoint {
+            snapshot,
+            revision,
+            name,
+            changes,
+            target: RestoreTarget::End,
+            earlier_users: None,
+        }
     }
 
     /// The users, roles and limits at this point. `snapshot` is the content of its snapshot.
     pub fn users(&self, snapshot: &Backup) -> Result<RestoredUsers, Failure> {
+        if let Some(users) = self.earlier_users.clone() {
+            let warning =
+                "users, roles and limits are those from before the gap, and may have changed";
+            return Ok(RestoredUsers { users, warning: Some(warning.to_owned()) });
+        }
         Users::of(snapshot).at(self.target, self.name, &self.changes)
     }
 

@@ -52,7 +52,7 @@ impl Search<'_> {
         let mut unreferenced = Vec::new();
         let mut first_after = None;
         let mut ends_before = None;
-        let mut salvaged = None;
+        let mut earlier = None;
         for &name in chain.snapshots.keys().rev() {
             if matches!(self.target, RestoreTarget::Revision(it) if it < name.revision) {
                 continue;
@@ -74,32 +74,41 @@ impl Search<'_> {
             // The run of an earlier snapshot would not get any further.
             let last = run.last().last;
             ends_before.get_or_insert(run.ends_before(self.target));
-            if salvage {
-                salvaged = self.load(run, last).await?;
+            let is_needed = salvage || first_after.is_some();
+            if is_needed {
+                earlier = self.load(run, last).await?;
             }
-            if !salvage || salvaged.is_some() {
+            if !is_needed || earlier.is_some() {
                 break;
             }
         }
         if let Some(mut run) = first_after
             && !matches!(self.target, RestoreTarget::Time(it) if it < run.changes[0].created_ms)
             && let Some(revision) = self.reach(&mut run).await?
-            && let Some(point) = self.load(run, revision).await?
+            && let Some(mut point) = self.load(run, revision).await?
         {
+            // This snapshot was taken after the target, so its users may be an intruder's.
+            if let Some(earlier) = earlier {
+                point.earlier_users = Some(earlier.users(&earlier.snapshot.backup()?)?.users);
+            }
             return Ok(Some(point));
         }
         self.problems.extend(ends_before);
         if !salvage {
             return Ok(None);
         }
-        // Without its reference, a snapshot has no time.
+        let mut salvaged = earlier;
+        // Without its reference, a snapshot has no time, and anyone may have put it there.
         if !matches!(self.target, RestoreTarget::Time(_)) {
             for name in unreferenced {
-                if salvaged.as_ref().is_none_or(|it: &RestorePoint| it.revision < name.revision)
+                if salvaged.is_none()
                     && let Some(snapshot) = self.note(chain.read_snapshot(name, None).await)?
                 {
-                    let path = snapshot.path.display();
-                    eprintln!("Warning: nothing proves that this archive has saved {path}.");
+                    eprintln!(
+                        "Warning: nothing proves that this archive has saved {}, or that its users \
+                         precede this point. Check its keys and users.",
+                        snapshot.path.display()
+                    );
                     salvaged = Some(RestorePoint::at_end(snapshot, name, Vec::new()));
                 }
             }
@@ -118,9 +127,11 @@ impl Search<'_> {
         let is_after_target = |it: &Reference| !target.is_after(it.taken);
         let extended =
             extend(chain, run.last().number + 1, &mut run.changes, is_after_target).await;
-        let ChangeFile { number, last, .. } = *run.last();
+        let ChangeFile { number, last, ended_ms, .. } = *run.last();
         let revision = match target {
-            RestoreTarget::Time(time_ms) => revision_at(&run.changes, time_ms)?,
+            RestoreTarget::Time(time_ms) => {
+                revision_at(&run.changes, time_ms)?.or((time_ms == ended_ms).then_some(last))
+            }
             RestoreTarget::Revision(revision) if revision <= last => Some(revision),
             RestoreTarget::Revision(_) => None,
             RestoreTarget::End => {
