@@ -201,7 +201,7 @@ pub async fn serve(
 ) {
     queue.auth_known().await;
     let source = queue.view().source_record.identity;
-    // The cluster has taken over, and the thread exits without having contacted anything.
+    // There is no source after a takeover. The thread then exits without having contacted anything.
     if source == ClusterIdentity::default() {
         return;
     }

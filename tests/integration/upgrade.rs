@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use crate::common::certificates::Authority;
 use crate::common::cluster::{AUTO_MEMBERSHIP, Cluster};
-use crate::common::wait::wait_until;
+use crate::common::wait::{wait_for, wait_until};
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
-use crate::common::{Http, READY, TIMEOUT, binary, ctl};
+use crate::common::{Http, Process, READY, ServerSetup, TIMEOUT, binary, ctl};
 use crate::old_data;
 use serde_json::{Value, json};
 
@@ -187,6 +187,25 @@ fn a_standby_is_upgraded_only_after_its_takeover() {
     standby.members[2].place.binary = previous_release();
     standby.restart(2);
     standby.wait_ready(2);
+
+    // Nor does a new member join it.
+    let place = ServerSetup::new();
+    let url = format!("http://127.0.0.1:{}", place.peer);
+    let add = json!({ "peerURLs": [url], "isLearner": true });
+    let added = wait_for("it is added", || {
+        let (status, response) = standby.call(0, "/v3/cluster/member/add", &add);
+        (status == 200).then_some(response)
+    });
+    let mut list = format!("--initial-cluster=under-test={url}");
+    for (at, member) in standby.members.iter().enumerate() {
+        list += &format!(",m{at}=http://127.0.0.1:{}", member.place.peer);
+    }
+    let mut joiner = place.command();
+    let (status, output) =
+        Process::spawn(joiner.args([&list, "--initial-cluster-state=existing"])).end();
+    assert!(status.code() == Some(16) && output.contains("still follows"), "{output}");
+    let remove = json!({ "ID": added["member"]["ID"] });
+    wait_until("it is removed", || standby.call(0, "/v3/cluster/member/remove", &remove).0 == 200);
 
     take_over(&standby);
     (0..3).for_each(|at| replace(&mut standby, at, binary()));

@@ -108,27 +108,25 @@ pub(crate) fn cluster_version(
 /// Whether the cluster is a standby, by the `control` records of its checkpoint and the logs in `path`.
 /// Modifies nothing.
 pub(crate) fn is_standby(control: &[u8], identity: &Identity, path: &Path) -> Result<bool, Error> {
-    let mut is_standby = says_standby(control).unwrap_or(false);
+    let mut is_standby = standby_changes(control).any(|it| it == StandbyChange::Start);
     if is_standby {
-        // A record after that of a takeover shows that a new leader has discarded it.
         visit_controls(identity, path, |records| {
-            is_standby = says_standby(records).unwrap_or(is_standby);
+            // A record after that of a takeover shows that a new leader has discarded it.
+            if let Some(last) = standby_changes(records).last() {
+                is_standby = last != StandbyChange::Promote;
+            }
         })?;
     }
     Ok(is_standby)
 }
 
-/// `None` if these redo records do not change a standby's state.
-fn says_standby(records: &[u8]) -> Option<bool> {
+/// The changes to a standby's state in these redo records.
+fn standby_changes(records: &[u8]) -> impl Iterator<Item = StandbyChange> {
     let mut reader = Reader::new(records);
-    let mut last = None;
-    while let Ok(Some(record)) = reader.record() {
-        if let RecordRef::Other(Record::Control { control: Control::Standby(change), .. }) = record
-        {
-            last = Some(change != StandbyChange::Promote);
-        }
-    }
-    last
+    std::iter::from_fn(move || reader.record().ok()?).filter_map(|record| match record {
+        RecordRef::Other(Record::Control { control: Control::Standby(change), .. }) => Some(change),
+        _ => None,
+    })
 }
 
 /// Calls `visit` with the redo records of each entry in the log that has the control records.
