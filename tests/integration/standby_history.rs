@@ -238,9 +238,10 @@ fn a_token_of_an_etcd_with_the_same_key_makes_its_client_log_in_again() {
         root(source.port(), words).expect(words);
     }
     let login = json!({ "name": "root", "password": "pw" });
-    let token = source.call("/v3/auth/authenticate", &login).1["token"].clone();
-    let token = format!("--auth-jwt-token={}", token.as_str().expect("a token"));
     let standby = standby(&[source.port()], &[&jwt, "--follow-user=root:pw"]);
+    // The standby adopts it, because it knows the password.
+    let token = standby.call("/v3/auth/authenticate", &login).1["token"].clone();
+    let token = format!("--auth-jwt-token={}", token.as_str().expect("a token"));
     let get = || ctl::run(&[standby.port()], &["get", "key", &token]);
     get().expect("it is proxied");
     wait_until("it takes over", || root(standby.port(), "follow take-over").is_ok());

@@ -81,7 +81,7 @@ impl Api {
             (Some(token), _) => {
                 let view = self.queue.view();
                 let signed = caller.signed.as_ref().and_then(|it| it.principal(&auth, &view));
-                let principal = signed.or_else(|| self.tokens.principal(token, &auth, view.now_ms));
+                let principal = signed.or_else(|| self.tokens.principal(token, &auth, &view));
                 principal.map_or(Credential::Invalid, Credential::User)
             }
             (None, Some(name)) if !caller.json => {

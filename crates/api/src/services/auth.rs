@@ -14,6 +14,7 @@ use cored_store::auth::{AuthError, Command, Hash, IssuedToken, ROOT};
 use crate::Api;
 use crate::auth::jwt::Binding;
 use crate::auth::passwords::truncate_password;
+use crate::auth::tokens::ADOPTED;
 use crate::call::Call;
 use crate::status::Status;
 
@@ -90,8 +91,8 @@ impl Api {
         }
     }
 
-    /// Makes the token that a standby's source has issued for `login` valid here too, if that is the
-    /// name and the password of one of the standby's own administrators.
+    /// Makes the token that a standby's source has issued for `login` valid here until the takeover, if that
+    /// is the name and the password of one of the standby's own administrators.
     pub(crate) async fn adopt_token(
         &self,
         call: &Call,
@@ -110,6 +111,7 @@ impl Api {
         };
         let password = truncate_password(password);
         if self.settings.passwords.matches(&name, call.client, password, hash).await? {
+            let token = format!("{ADOPTED}{token}");
             let adopted = IssuedToken { token, user: name.into(), since };
             self.settings.issuer.learn(adopted.clone(), self.queue.view().now_ms);
             self.queue.announce(adopted);

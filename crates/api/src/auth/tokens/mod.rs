@@ -18,6 +18,10 @@ use crate::status::Status;
 /// requests, which the source still authorizes.
 const AT_SOURCE_MS: u64 = 60_000;
 
+/// A token that a standby has adopted from its source is stored with this prefix, because it is valid
+/// only until the takeover.
+pub(crate) const ADOPTED: &str = "source ";
+
 /// Issues and verifies tokens for all cores, as configured by `--auth-token`.
 pub enum Issuer {
     /// No tokens. Only certificates identify clients.
@@ -154,7 +158,22 @@ impl TokenCache {
     }
 
     /// Looks up a simple or an adopted token.
-    pub(crate) fn principal(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
+    pub(crate) fn principal(
+        &self,
+        token: &str,
+        auth: &Store,
+        view: &EngineView,
+    ) -> Option<Principal> {
+        if token.starts_with(ADOPTED) {
+            return None;
+        }
+        match self.stored(token, auth, view.now_ms) {
+            None if view.follows => self.stored(&format!("{ADOPTED}{token}"), auth, view.now_ms),
+            found => found,
+        }
+    }
+
+    fn stored(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
         let sessions = self.issuer.sessions()?;
         let mut known = self.known.borrow_mut();
         if known.revision != auth.revision() || known.tokens.len() > self.cached_max {
