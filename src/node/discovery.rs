@@ -127,31 +127,33 @@ fn in_service(config: &Config, service: &Service) -> Result<Config, Error> {
         Members::first(&[(config.name.clone(), urls.clone())], &service.token, &config.name);
     let id = alone.expect("it is the only one").own_id;
     let own = urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
-    let members = discovery::join(settings(service)?, &service.token, id, &own)?;
+    let members = discovery::join(checked_settings(service)?, &service.token, id, &own)?;
     tracing::info!(members, "discovery joined cluster successfully");
     found.initial_cluster =
         Config::parse_cluster(&members).map_err(|error| Error::Urls(error.to_string()))?;
     Ok(found)
 }
 
-pub(crate) fn settings(service: &Service) -> Result<Settings, tls::Error> {
+/// Like [`settings`], but reports invalid TLS files now, and not with each connection.
+pub(crate) fn checked_settings(service: &Service) -> Result<Settings, tls::Error> {
+    let settings = settings(service);
+    if let Some(files) = &settings.tls {
+        files.read()?;
+    }
+    Ok(settings)
+}
+
+pub(crate) fn settings(service: &Service) -> Settings {
     let needs_tls = service.is_secure
         || service.endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
-    let tls = if needs_tls {
-        let files = tls::Files {
-            trusted_ca_file: service.trusted_ca_file.clone(),
-            skips_verification: service.skips_verification,
-            pair: service.pair.clone(),
-        };
-        // Report invalid TLS files early.
-        files.read()?;
-        Some(files)
-    } else {
-        None
+    let files = tls::Files {
+        trusted_ca_file: service.trusted_ca_file.clone(),
+        skips_verification: service.skips_verification,
+        pair: service.pair.clone(),
     };
-    Ok(Settings {
+    Settings {
         endpoints: service.endpoints.clone(),
-        tls,
+        tls: needs_tls.then_some(files),
         tls_by_default: service.is_secure,
         credentials: service.user.clone(),
         dial_timeout: service.dial_timeout,
@@ -160,5 +162,5 @@ pub(crate) fn settings(service: &Service) -> Result<Settings, tls::Error> {
         send_bytes_max: MESSAGE_BYTES_MAX,
         receive_bytes_max: MESSAGE_BYTES_MAX,
         ..Settings::default()
-    })
+    }
 }

@@ -52,7 +52,7 @@ pub(crate) fn copy(config: &Config) -> Result<(), Failure> {
         // The data directory that they belong to may only be mounted late.
         return Err(cored_disk::Error::EarlierLogs { path: config.wal_dir.clone() }.into());
     }
-    let settings = discovery::settings(service)?;
+    let settings = discovery::checked_settings(service)?;
     begin_seeding("seeding from the source");
     let stage = Stage::begin(config)?;
     seed::copy(stage.config(), &Client::new(settings))
@@ -86,7 +86,8 @@ pub(crate) fn start(
         quota_bytes: config.quota_bytes,
         limits: Limits::SERVER,
     };
-    let source = discovery::settings(service)?;
+    // After the takeover, the TLS files may be gone.
+    let source = discovery::settings(service);
     let responses_bytes = plan.responses as usize;
     let started = super::start(source, options, config.data_dir.clone(), responses_bytes)
         .map_err(|source| Failure::System { what: "start the standby thread".into(), source })?;

@@ -225,7 +225,8 @@ fn a_cluster_that_has_taken_over_never_contacts_its_source() {
     let trap = TcpListener::bind("127.0.0.1:0").expect("a free port");
     address.point_to(&[trap.local_addr().expect("bound").port()]);
     standby.process.kill();
-    standby.restart_with(|command| _ = command.arg(format!("--follow={}", address.url())));
+    let follow = format!("--follow=https://127.0.0.1:{}", address.port);
+    standby.restart_with(|command| _ = command.args([&follow, "--follow-cacert=deleted.crt"]));
     standby.put("key", "local");
     let status = ctl::run(&[standby.port()], &["follow", "status"]).expect("a status");
     assert!(status.contains("not a standby"), "{status}");
