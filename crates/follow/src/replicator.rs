@@ -234,8 +234,12 @@ impl<'a, E: Environment> Replicator<'a, E> {
     async fn perform(&mut self, feed: &mut SourceFeed<E>, work: Work) -> Result<(), Error> {
         let source = self.source;
         let polled = match work {
-            // The loss of the source must not cancel an import.
-            Work::Apply(_) => feed.perform(work, self).await?,
+            Work::Apply(first) => {
+                // The loss of the source must not cancel the import itself.
+                let batch = source.unless_lost(feed.prepare(first)).await?;
+                feed.deliver(batch, self).await?;
+                None
+            }
             Work::Poll => source.unless_lost(feed.perform(work, self)).await?,
         };
         self.lease_count = feed.lease_count();

@@ -131,6 +131,13 @@ pub struct Polled {
     pub caught_up_ms: Option<u64>,
 }
 
+/// What [`Feed::prepare`] has found out about the received revisions.
+pub(crate) struct Batch {
+    leases: Vec<LeaseTtl>,
+    /// Whether the watch has failed after them.
+    filled: Result<(), Error>,
+}
+
 pub struct Feed<S: Session> {
     session: S,
     download: Option<PendingDownload<S::File>>,
@@ -296,13 +303,29 @@ impl<S: Session> Feed<S> {
 
     /// Applies `first` in one batch with any revisions that have already arrived after it.
     async fn apply(&mut self, first: Changes, sink: &mut impl Sink<S::File>) -> Result<(), Error> {
+        let batch = self.prepare(first).await?;
+        self.deliver(batch, sink).await
+    }
+
+    /// The half of [`Feed::apply`] that waits for the source. If it fails or is canceled, its revisions
+    /// are left for [`Feed::close`].
+    pub(crate) async fn prepare(&mut self, first: Changes) -> Result<Batch, Error> {
         self.received.push(first);
         let filled = self.fill_batch().await;
         // Known leases are looked up too, because they may have been granted again.
         let leases = self.granted_ttls(&lease_ids(&self.received)).await?;
-        self.leases.extend(leases.iter().map(|lease| lease.id));
-        sink.apply(mem::take(&mut self.received), leases).await?;
-        filled
+        Ok(Batch { leases, filled })
+    }
+
+    /// The half that waits for the sink.
+    pub(crate) async fn deliver(
+        &mut self,
+        batch: Batch,
+        sink: &mut impl Sink<S::File>,
+    ) -> Result<(), Error> {
+        self.leases.extend(batch.leases.iter().map(|lease| lease.id));
+        sink.apply(mem::take(&mut self.received), batch.leases).await?;
+        batch.filled
     }
 
     /// Moves the revisions that have already arrived to `received`, up to the size of a batch.
