@@ -135,8 +135,9 @@ fn records_display_as_one_line_without_values_or_passwords() {
             "no-op at 4+300",
             "epoch at 4+300: 4",
             "standby at 4+300: started",
-            r#"standby at 4+300: source ab, caught up at 7 ms, Failing("no quorum")"#,
+            "standby at 4+300: report",
             "standby at 4+300: promoted",
+            "source at 4+300: 0, caught up at 0 ms, Replicating, fences [1, ffffffffffffffff]",
         ]
     );
 }
