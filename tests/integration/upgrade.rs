@@ -176,7 +176,7 @@ fn take_over(standby: &Cluster) {
 
 #[test]
 #[ignore = "it needs another build"]
-fn a_standby_is_upgraded_only_after_its_takeover() {
+fn a_cluster_that_follows_is_upgraded_only_after_its_takeover() {
     let (_source, mut standby) = migration(&previous_release());
     standby.members[2].process.kill();
     standby.members[2].place.binary = binary();
