@@ -126,7 +126,7 @@ pub(super) fn of_clients(plan: &MemoryPlan) -> FrontLimits {
         all_streams_max,
         pools: Pools {
             requests: plan.requests as usize,
-            // The rest is the unused memory.
+            // The rest is the extra memory of local calls.
             responses: (plan.responses / 9 * 8) as usize,
             connections: connections_bytes,
         },

@@ -25,7 +25,7 @@ pub struct Status {
     pub version: String,
 }
 
-/// Reads and verifies the backup at `path`. A missing checksum is not an error.
+/// Reads and verifies a backup. A missing checksum is not an error.
 pub fn status(file: &BackupFile) -> Result<Status, Failure> {
     let path = &file.path;
     // This verifies the checksum.
