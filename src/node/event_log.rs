@@ -135,7 +135,7 @@ fn log_member(member: &MemberLabel, change: MembershipChange) {
 }
 
 /// Logs a request that exceeded `--warning-unary-request-duration`, with etcd's message and field
-/// names. Unknown counts are -1, as in etcd. Values are never logged.
+/// names, and its longest wait. Unknown counts are -1, as in etcd. Values are never logged.
 pub(super) fn log_slow(request: &SlowRequest) {
     let SlowRequest { method, key, range_end, keys, error, .. } = request;
     let keys = keys.map_or(-1, |keys| i64::try_from(keys).unwrap_or(i64::MAX));
@@ -153,10 +153,13 @@ pub(super) fn log_slow(request: &SlowRequest) {
             content.push_str(&format!("{space}{name}:\"{}\"", bytes.escape_ascii()));
         }
     }
+    let longest = request.waits.longest();
     let remote = request.client.map_or_else(String::new, |client| client.to_string());
     tracing::warn!(
         "start time" = timestamp(request.since_1970_ms * 1000),
         "time spent" = go::duration(request.took),
+        "waited for" = longest.name(),
+        "time waited" = go::duration(request.waits[longest]),
         remote,
         "response type" = method.path(),
         "request count" = request_count,

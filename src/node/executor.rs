@@ -142,6 +142,7 @@ async fn live(
         barrier: Arc::clone(&shared.barrier),
         core: usize::from(core.0),
         metrics,
+        all_metrics: Arc::clone(&shared.metrics),
         report_time,
         accepts_early: !is_alone,
         invites: shared.config.has_auto_membership,

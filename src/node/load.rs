@@ -3,14 +3,14 @@
 //! To keep puts and ranges fast, only a sample of requests is counted by key, and request progress
 //! is recorded once per turn.
 
-use std::sync::PoisonError;
-use std::time::Instant;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
 
-use cored_engine::Input;
-use cored_engine::order::Order;
 use cored_engine::request::Request;
+use cored_engine::{Engine, Input, RequestWait, WaitCause};
 use cored_metrics::hot_keys::{Access, HotKeys};
 use cored_metrics::progress::ProgressSample;
+use cored_metrics::waits::Wait;
 use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
 use cored_store::watch::WatchInput;
@@ -119,24 +119,57 @@ impl LoadTracker {
         self.logged += 1;
     }
 
-    /// Records the core's progress after a turn. The last `unpersisted` logged turns are not
-    /// durable yet.
+    /// Records the core's progress after a turn that ended at `at`. The last `unpersisted` logged
+    /// turns are not durable yet. See [`ProgressSample::occupied_us`] for `occupied`.
     pub(super) fn note_turn(
         &self,
         metrics: &cored_metrics::CoreMetrics,
-        order: &Order,
+        engine: &Engine,
         unpersisted: usize,
+        occupied: Duration,
         at: Instant,
     ) {
+        let progress = engine.progress();
+        let lag = match progress.throttled {
+            Some(cause) => wait_for(cause),
+            None if engine.wants_turn() => Wait::Core,
+            None => Wait::Quorum,
+        };
         let sample = ProgressSample {
             at,
+            occupied_us: u32::try_from(occupied.as_micros()).unwrap_or(u32::MAX),
+            leads: progress.leads,
             taken: self.taken,
-            counter: order.counter().revision.0,
             logged: self.logged,
             durable: self.logged - unpersisted as u64,
-            watermark: order.watermark().0,
+            latest: progress.latest,
+            finished: progress.finished,
+            lag,
+            watermark: progress.watermark,
+            large_revision: progress.large_revision,
+            requested: progress.requested,
+            confirmed: progress.confirmed,
         };
         metrics.progress.lock().unwrap_or_else(PoisonError::into_inner).record(sample);
+    }
+}
+
+/// Records the start or the end of a wait with the core of the request's client.
+pub(super) fn note_wait(cores: &[Arc<cored_metrics::CoreMetrics>], wait: RequestWait, at: Instant) {
+    let delayed = &cores[usize::from(wait.core.0)].delayed;
+    let mut delayed = delayed.lock().unwrap_or_else(PoisonError::into_inner);
+    match wait.cause {
+        Some(cause) => delayed.begin(wait.number, wait_for(cause), at),
+        None => delayed.end(wait.number, at),
+    }
+}
+
+fn wait_for(cause: WaitCause) -> Wait {
+    match cause {
+        WaitCause::Latch => Wait::Latch,
+        WaitCause::Value => Wait::Value,
+        WaitCause::Backpressure => Wait::Backpressure,
+        WaitCause::Memory => Wait::Memory,
     }
 }
 

@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::cluster::Cluster;
-use crate::common::failing_disk::{Disk, Health};
+use crate::common::failing_disk::{Disk, Health, SLOW};
 use crate::common::http::{Http, b64};
-use crate::common::wait::{Stopwatch, wait_until};
+use crate::common::wait::{Stopwatch, hold_fault, wait_until};
 use crate::common::writers::Writers;
 
 fn transfer(cluster: &Cluster, to: usize) {
@@ -116,12 +116,71 @@ fn a_single_member_with_a_stalled_disk_fails_writes_and_renews_leases() {
     let put = json!({ "key": b64("key"), "lease": 7 });
     let (_, response) = server.call("/v3/kv/put", &put);
     assert_eq!(response["message"], "etcdserver: request timed out");
+    let slow = server.http().request("GET", "/debug/slow?limit=1", b"").expect("a page").json();
+    assert_eq!(slow["requests"][0]["waited_for"], "disk", "{slow}");
     let (_, response) = server.call("/v3/maintenance/defragment", &json!({}));
     assert!(response.to_string().contains("has been stalled for"), "{response}");
     assert_eq!(server.get("other"), None, "reads work");
     assert_eq!(renew()["result"]["TTL"], "120", "a renewal waits for no earlier write");
     disk.set(Health::Healthy);
     wait_until("it accepts writes", || server.call("/v3/kv/put", &put).0 == 200);
+}
+
+/// Repeats `request` until the member names `cause` as its longest wait in the data of the web UI,
+/// in the metric and in the log. A busy machine can make another wait the longest.
+fn expect_wait(cluster: &Cluster, at: usize, method: &str, cause: &str, request: impl Fn()) {
+    let count = || {
+        let series = format!("cored_slow_requests_total{{waited_for=\"{cause}\"}} ");
+        let metrics = page(cluster, at, "/metrics").1;
+        metrics.lines().find_map(|line| line.strip_prefix(&series)?.parse::<u64>().ok())
+    };
+    let before = count().expect("the metric");
+    wait_until(&format!("a {method} waits for the {cause}"), || {
+        request();
+        let slow: Value = serde_json::from_str(&page(cluster, at, "/debug/slow").1).expect("JSON");
+        let mut requests = slow["requests"].as_array().expect("a list").iter();
+        requests.any(|it| it["method"] == method && it["waited_for"] == cause)
+            && count() > Some(before)
+    });
+    let parts = [format!("\"waited for\":\"{cause}\""), format!("KV/{method}")];
+    wait_until("the log names the wait", || {
+        cluster.log(at).lines().any(|line| parts.iter().all(|part| line.contains(part)))
+    });
+}
+
+#[test]
+fn a_slow_request_says_what_it_waited_for() {
+    if common::is_other_server() {
+        return;
+    }
+    // No election interferes, however busy the machine is.
+    let flags = ["--cores=2", "--election-timeout=3000", "--warning-unary-request-duration=200ms"];
+    let mut cluster = Cluster::start_with("http", |_| flags.map(String::from).into());
+    let disk = restart_with_failing_disk(&mut cluster, 1);
+    let key = json!({ "key": b64("key") });
+    let call = |at, method: &str| {
+        cluster.call(at, &format!("/v3/kv/{}", method.to_lowercase()), &key);
+    };
+    let call_without = |at, method: &str, others: &[usize]| {
+        let signal = |it| others.iter().for_each(|at| cluster.members[*at].process.signal(it));
+        signal(libc::SIGSTOP);
+        std::thread::scope(|scope| {
+            scope.spawn(|| call(at, method));
+            hold_fault(SLOW);
+            signal(libc::SIGCONT);
+        });
+    };
+    for method in ["Put", "Range"] {
+        expect_wait(&cluster, 1, method, "quorum", || call_without(1, method, &[0, 2]));
+        expect_wait(&cluster, 2, method, "quorum", || call_without(2, method, &[1]));
+    }
+    disk.set(Health::Slow);
+    expect_wait(&cluster, 0, "Put", "disk", || call(0, "Put"));
+    expect_wait(&cluster, 0, "Range", "disk", || {
+        call(1, "Put");
+        call(0, "Range");
+    });
+    disk.set(Health::Healthy);
 }
 
 #[test]

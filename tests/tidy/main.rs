@@ -42,7 +42,7 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
         "crate::",
         // The names before `status` are defined in `lib.rs`.
         "ETCD_CLUSTER_VERSION ProfileFormat ProfileFuture BoxFuture Settings SignedToken Caller Api encode decode \
-         decode_streamed single_request status handover stream wire validate upstream shares \
+         decode_streamed single_request status handover stream wire validate upstream trace shares \
          request_queue auth call ranges Response services http methods admission",
     ),
     (
@@ -55,7 +55,7 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
         "crate::engine::",
         "peer_message stats message turn core requests reads watches operations forwarding \
          confirmation members control reports moves transfer log_writer epoch checkpoint \
-         coordinator Engine dispatch health",
+         coordinator Engine dispatch health progress",
     ),
 ];
 

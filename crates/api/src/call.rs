@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use cored_engine::request::{Reply, TypedRequest};
+use cored_metrics::waits::Wait;
 use cored_proto::Method;
 use cored_store::auth::{Permit, Store};
 
@@ -17,6 +18,8 @@ pub struct Call {
     pub method: Method,
     /// When its request arrived. Defaults to the time at which admission receives it.
     pub arrived: Option<Instant>,
+    /// What it has waited for during its admission.
+    pub(crate) delayed_by: Option<Wait>,
     /// Shared by the calls that have the same metadata.
     pub(crate) caller: Rc<Caller>,
     /// As of its admission. A call that lasts must identify its caller again.
@@ -42,6 +45,7 @@ impl Call {
         Call {
             method,
             arrived: None,
+            delayed_by: None,
             caller: caller.into(),
             who: Credential::Anonymous,
             permit: None,

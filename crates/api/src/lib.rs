@@ -19,6 +19,7 @@
 //! auth           identifies and authorizes callers: tokens, passwords, permissions
 //! request_queue  passes requests to the engine
 //! shares         divides a core's time and memory between clients
+//! trace          what a call waits for
 //! validate       stateless request validation
 //! stream         the messages of a streaming call
 //! handover       moves a streaming call to another core
@@ -38,6 +39,7 @@ pub mod services;
 pub mod shares;
 pub mod status;
 pub mod stream;
+mod trace;
 pub mod upstream;
 mod validate;
 mod wire;

@@ -81,10 +81,8 @@ fn rates(pages: &[(String, Value)], kind: &str, limit: usize) -> Vec<Value> {
     sums.into_iter().map(|(_, rate)| rate).take(limit).collect()
 }
 
-/// Shows the slowest requests of the last hour and where they spent their time.
+/// Shows the slowest requests of the last hour and what they waited for, longest wait first.
 ///
-/// queue: waiting behind other requests or for write backpressure. disk: making the record durable.
-/// replication: waiting for other members. read: reading keys. reply: sending a large response.
 /// Requests that wait by design, such as lock and watch, are excluded. Requires the root role if
 /// authentication is enabled.
 #[derive(Args, Debug)]
@@ -126,19 +124,29 @@ impl Slow {
 /// Formats requests from `/debug/slow` as a table.
 pub fn slow_table(requests: &[Value]) -> String {
     let rows: Vec<_> = requests.iter().map(slow_row).collect();
-    table(&["TIME (UTC)", "TOOK", "METHOD", "KEYS", "SIZE", "CLIENT", "USER", "WHERE"], &rows)
+    table(&["TIME (UTC)", "TOOK", "METHOD", "KEYS", "SIZE", "CLIENT", "USER", "WAITED FOR"], &rows)
+}
+
+/// The waits of a request from `/debug/slow` in milliseconds, longest first. Their names depend on the
+/// member's release.
+pub fn waits(request: &Value) -> Vec<(&str, f64)> {
+    let mut waits = Vec::new();
+    for (name, value) in request.as_object().into_iter().flatten() {
+        if let Some(cause) = name.strip_suffix("_ms")
+            && !matches!(cause, "time" | "took")
+            && number(value) >= 0.1
+        {
+            waits.push((cause, number(value)));
+        }
+    }
+    waits.sort_by(|a, b| b.1.total_cmp(&a.1));
+    waits
 }
 
 fn slow_row(request: &Value) -> Vec<String> {
     let text = |name: &str| request[name].as_str().unwrap_or_default().to_owned();
-    let mut parts: Vec<(f64, &str)> = ["queue", "disk", "replication", "read", "reply", "other"]
-        .map(|part| (number(&request[format!("{part}_ms")]), part))
-        .into_iter()
-        .filter(|(ms, _)| *ms >= 0.1)
-        .collect();
-    parts.sort_by(|a, b| b.0.total_cmp(&a.0));
     let mut places: Vec<String> =
-        parts.iter().map(|(ms, part)| format!("{part} {}", time(*ms))).collect();
+        waits(request).iter().map(|(cause, ms)| format!("{cause} {}", time(*ms))).collect();
     if let Some(error) = request["error"].as_str() {
         places.push(error.to_owned());
     }
@@ -246,7 +254,7 @@ mod tests {
     fn a_slow_request_is_one_line() {
         let request = json!({
             "time_ms": 1_798_029_370_999_u64, "took_ms": 1250.5, "method": "Put", "key": "aw==", "range_end": "",
-            "request_bytes": 2000, "answer_bytes": 30, "disk_ms": 1200.0, "queue_ms": 50.5, "client": "10.0.0.1:9",
+            "request_bytes": 2000, "answer_bytes": 30, "disk_ms": 1200.0, "core_ms": 50.5, "client": "10.0.0.1:9",
             "error": "etcdserver: request timed out",
         });
         let expected = [
@@ -257,7 +265,7 @@ mod tests {
             "2.0 kB",
             "10.0.0.1:9",
             "",
-            "disk 1.20 s, queue 50.5 ms, etcdserver: request timed out",
+            "disk 1.20 s, core 50.5 ms, etcdserver: request timed out",
         ];
         assert_eq!(slow_row(&request), expected);
     }

@@ -7,7 +7,8 @@
 //! **Invariant.** Metrics never influence what a member stores or returns. **It must not know**
 //! about the engine or the network: they report to it.
 //!
-//! [`hot_keys`] and [`slow_requests`] track the busiest keys and the slowest requests.
+//! [`hot_keys`] and [`slow_requests`] track the busiest keys and the slowest requests, and
+//! [`progress`] and [`waits`] what those have waited for.
 
 #![forbid(unsafe_code)]
 
@@ -21,6 +22,7 @@ pub mod progress;
 pub mod slow_requests;
 mod table;
 mod text;
+pub mod waits;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -2,37 +2,56 @@
 //! fact, so that requests need not carry timestamps.
 //!
 //! ```text
-//! at       taken  counter  logged  durable  watermark
-//! 10.0 ms     70       99       4        4         99
-//! 11.2 ms     75      103       5        4         99     request 73 was dequeued and got revision 102
-//! 14.9 ms     75      103       5        5         99     its record is on disk
-//! 16.1 ms     75      103       5        5        103     a majority has it, and all earlier ones
+//! at       taken  latest  logged  durable  finished  watermark
+//! 10.0 ms     70      99       4        4        99         99
+//! 11.2 ms     75     103       5        4        99         99   request 73 got revision 102
+//! 14.9 ms     75     103       5        5        99         99   its record is on disk
+//! 16.1 ms     75     103       5        5       103         99   a quorum has it
+//! 17.3 ms     75     103       5        5       103        103   and the earlier ones of other lanes
 //! ```
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Samples kept per core. At one per millisecond they cover eight seconds, longer than a request
-/// may wait for a leader.
-const SAMPLES_MAX: usize = 8192;
+use cored_store::types::{Position, Revision};
+
+use crate::waits::Wait;
+
+/// Samples kept per core. They cover at least four seconds, and take 512 KiB.
+const SAMPLES_MAX: usize = 4096;
 
 /// Turns closer together than this share a sample.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A core's state at the end of a turn.
 #[derive(Clone, Copy, Debug)]
 pub struct ProgressSample {
     pub at: Instant,
+    /// For how long before `at` the core could not react to an event: the turn's own duration, and
+    /// the time by which it was overdue.
+    pub occupied_us: u32,
+    /// Whether the core executes new requests as the leader.
+    pub leads: bool,
     /// The sequence number of the last request dequeued.
     pub taken: u64,
-    /// The global revision counter.
-    pub counter: i64,
     /// Number of turns that produced log records.
     pub logged: u64,
     /// How many of those are durable.
     pub durable: u64,
-    /// The highest revision visible to clients.
-    pub watermark: i64,
+    /// On the leader, the latest position taken. On a follower's core 0, the leader's watermark.
+    pub latest: Position,
+    /// On the leader, the core's own records are committed up to here. On a follower, the records up
+    /// to here have been received and merged.
+    pub finished: Position,
+    /// On a follower's core 0: what keeps `finished` below `latest`, if it is.
+    pub lag: Wait,
+    /// The highest position visible to clients.
+    pub watermark: Position,
+    /// The latest large revision that the member has begun to apply.
+    pub large_revision: Revision,
+    /// The reads so far have been confirmed by a quorum once `confirmed` has reached this count.
+    pub requested: u64,
+    pub confirmed: u64,
 }
 
 /// One core's recent samples.
@@ -44,11 +63,13 @@ pub struct Progress {
 }
 
 impl Progress {
+    #[inline]
     pub fn record(&mut self, sample: ProgressSample) {
         if let (Some(due), Some(last)) = (self.next_due, self.samples.back_mut())
             && sample.at < due
         {
-            *last = sample;
+            *last =
+                ProgressSample { occupied_us: last.occupied_us.max(sample.occupied_us), ..sample };
             return;
         }
         if self.samples.len() == SAMPLES_MAX {
@@ -58,25 +79,45 @@ impl Progress {
         self.samples.push_back(sample);
     }
 
-    /// Whether the samples go back as far as `at`.
-    pub fn reaches(&self, at: Instant) -> bool {
-        self.samples.front().is_some_and(|sample| sample.at <= at)
-    }
-
-    /// The first sample at or after `from` that satisfies `holds`.
+    /// The first sample that satisfies `holds`, beginning with the state at `from`. All later ones
+    /// must satisfy it too. If the oldest sample does, the event counts as having happened at `from`.
+    /// O(log samples), because an overloaded member has many slow requests.
     pub fn first(
         &self,
         from: Instant,
         holds: impl Fn(&ProgressSample) -> bool,
     ) -> Option<ProgressSample> {
-        let start = self.samples.partition_point(|sample| sample.at < from);
-        self.samples.range(start..).find(|sample| holds(sample)).copied()
+        let start = self.last(|sample| sample.at <= from)?.at;
+        let index = self.samples.partition_point(|sample| sample.at < start || !holds(sample));
+        let sample = *self.samples.get(index)?;
+        Some(if index == 0 { ProgressSample { at: sample.at.min(from), ..sample } } else { sample })
     }
 
-    /// When everything the core had logged at `from` became durable.
-    pub fn durable(&self, from: Instant) -> Option<Instant> {
-        let logged = self.first(from, |_| true)?.logged;
-        self.first(from, |sample| sample.durable >= logged).map(|sample| sample.at)
+    /// The last sample that satisfies `holds`, or else the oldest. All earlier ones must satisfy it
+    /// too.
+    pub fn last(&self, holds: impl Fn(&ProgressSample) -> bool) -> Option<ProgressSample> {
+        self.samples.get(self.samples.partition_point(holds).saturating_sub(1)).copied()
+    }
+}
+
+impl ProgressSample {
+    /// A leader's core that has done nothing yet.
+    pub fn idle(at: Instant) -> ProgressSample {
+        ProgressSample {
+            at,
+            occupied_us: 0,
+            leads: true,
+            taken: 0,
+            logged: 0,
+            durable: 0,
+            latest: Position::START,
+            finished: Position::START,
+            lag: Wait::Quorum,
+            watermark: Position::START,
+            large_revision: Revision::ZERO,
+            requested: 0,
+            confirmed: 0,
+        }
     }
 }
 
@@ -89,44 +130,30 @@ mod tests {
         let started = Instant::now();
         let at = |us| started + Duration::from_micros(us);
         let mut progress = Progress::default();
-        let rows = [
-            (10_000, 70, 99, 4, 4, 99),
-            // Less than a millisecond apart, so only the second is kept.
-            (11_100, 72, 101, 5, 4, 99),
-            (11_200, 75, 103, 5, 4, 99),
-            (14_900, 75, 103, 5, 5, 99),
-            (16_100, 75, 103, 5, 5, 103),
-        ];
-        for (us, taken, counter, logged, durable, watermark) in rows {
-            progress.record(ProgressSample {
-                at: at(us),
-                taken,
-                counter,
-                logged,
-                durable,
-                watermark,
-            });
+        // The second and the third are less than a millisecond apart, so they share a sample.
+        for (us, taken, occupied_us) in [(10_000, 70, 0), (11_100, 72, 900), (11_200, 75, 50)] {
+            progress.record(ProgressSample { taken, occupied_us, ..ProgressSample::idle(at(us)) });
         }
-        let when =
-            |holds: fn(&ProgressSample) -> bool| progress.first(at(10_500), holds).map(|it| it.at);
-        assert_eq!(when(|sample| sample.taken >= 73), Some(at(11_200)));
-        assert_eq!(when(|sample| sample.taken >= 70), Some(at(11_200)));
-        assert_eq!(when(|sample| sample.watermark >= 102), Some(at(16_100)));
-        assert_eq!(when(|sample| sample.watermark >= 104), None);
-        assert_eq!(progress.durable(at(10_500)), Some(at(14_900)));
-        assert_eq!(progress.durable(at(9000)), Some(at(10_000)));
-        assert_eq!(progress.durable(at(20_000)), None);
+        let when = |taken| {
+            let found = progress.first(at(10_500), |sample| sample.taken >= taken);
+            found.map(|it| (it.at, it.occupied_us))
+        };
+        assert_eq!(when(70), Some((at(10_000), 0)));
+        assert_eq!(when(71), Some((at(11_200), 900)));
+        assert_eq!(when(76), None);
     }
 
     #[test]
     fn the_timeline_is_bounded() {
         let started = Instant::now();
         let mut progress = Progress::default();
-        for ms in 0..20_000 {
-            let at = started + Duration::from_millis(ms);
-            let (taken, counter, logged, durable, watermark) = (ms, 0, 0, 0, 0);
-            progress.record(ProgressSample { at, taken, counter, logged, durable, watermark });
+        for taken in 0..20_000 {
+            let at = started + Duration::from_millis(taken);
+            progress.record(ProgressSample { taken, ..ProgressSample::idle(at) });
         }
         assert_eq!(progress.samples.len(), SAMPLES_MAX);
+        assert!(SAMPLES_MAX * size_of::<ProgressSample>() <= 512 << 10);
+        let forgotten = progress.first(started, |sample| sample.taken >= 5);
+        assert_eq!(forgotten.map(|it| it.at), Some(started));
     }
 }

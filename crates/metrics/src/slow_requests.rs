@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use cored_proto::Method;
 
+use crate::waits::Waits;
+
 /// The length of an interval: short enough to show what was slow during a latency spike.
 pub const INTERVAL_MS: u64 = 10_000;
 
@@ -20,31 +22,13 @@ const REQUESTS_PER_INTERVAL: usize = 8;
 /// Faster requests are never recorded.
 pub const DURATION_MIN: Duration = Duration::from_millis(1);
 
-/// A breakdown of a request's latency.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Parts {
-    /// Time waiting to be processed: behind other requests, for write backpressure, or for memory
-    /// that other responses hold.
-    pub queue: Duration,
-    /// Time until the request's log record was on this member's disk.
-    pub disk: Duration,
-    /// Time until a majority had the record. On a follower, all time spent on the forwarded write.
-    pub replication: Duration,
-    /// Reading keys, including the read index check in a cluster.
-    pub read: Duration,
-    /// Streaming a large response, which is read as the client receives it.
-    pub reply: Duration,
-    /// Time not attributed to any of the above.
-    pub other: Duration,
-}
-
 /// One of the slowest requests in its interval.
 #[derive(Clone, Debug)]
 pub struct SlowRequest {
     /// The arrival time.
     pub since_1970_ms: u64,
     pub took: Duration,
-    pub parts: Parts,
+    pub waits: Waits,
     pub method: Method,
     /// `None` for a Unix socket.
     pub client: Option<SocketAddr>,
@@ -119,7 +103,7 @@ mod tests {
         SlowRequest {
             since_1970_ms: took_ms,
             took: Duration::from_millis(took_ms),
-            parts: Parts::default(),
+            waits: Waits::default(),
             method: Method::Range,
             client: None,
             user: None,

@@ -31,7 +31,7 @@ use super::barrier::{Barrier, Closed};
 use super::conditions::CoordinatorWatch;
 use super::event_log;
 use super::governor::MemoryGauge;
-use super::load::LoadTracker;
+use super::load::{self, LoadTracker};
 use super::log_writes::LogWrites;
 use super::mesh::Mesh;
 use super::metrics_sampler::{MetricsSampler, count_done};
@@ -55,6 +55,9 @@ const PAUSE_AFTER: Duration = Duration::from_micros(300);
 
 /// The time of the turns is reported whenever this much has accumulated.
 const REPORTED_TIME: Duration = Duration::from_millis(5);
+
+/// The timer of an idle core fires up to this late.
+const TIMER_SLACK_MS: u64 = 2;
 
 const SLOW_TURN: Duration = Duration::from_millis(1);
 
@@ -81,6 +84,8 @@ pub(super) struct Parts<D> {
     pub barrier: Arc<Barrier>,
     pub core: usize,
     pub metrics: Arc<cored_metrics::CoreMetrics>,
+    /// The metrics of all cores.
+    pub all_metrics: Arc<[Arc<cored_metrics::CoreMetrics>]>,
     /// Gets the time that turns take, for the placement of connections.
     pub report_time: Box<dyn Fn(Duration)>,
     /// Whether this core accepts client connections before the engine serves.
@@ -120,6 +125,8 @@ struct DriveLoop<D> {
     log_event: Option<EventFd>,
     timer: Timer,
     timer_due_ms: u64,
+    /// When the turn after the last one was due at the latest.
+    turn_due_ms: u64,
     /// When the engine last ticked.
     ticked_ms: Option<u64>,
     /// The log's byte counter at the last tick.
@@ -149,6 +156,7 @@ impl<D: Disk> DriveLoop<D> {
             log_event,
             timer: Timer::new(),
             timer_due_ms: 0,
+            turn_due_ms: u64::MAX,
             ticked_ms: None,
             logged_bytes: 0,
             busy: BusyTime { since: Instant::now(), idle_time: runtime::idle_time() },
@@ -276,6 +284,8 @@ impl<D: Disk> DriveLoop<D> {
         let busy_us = self.busy.take(began).as_micros() as u64;
         engine.step(Input::Tick { logged_bytes, busy_us }, now_ms, fx);
         self.load.adapt(metrics, now_ms);
+        let is_in_flight = |number| queue.is_in_flight(number);
+        metrics.delayed.lock().unwrap_or_else(PoisonError::into_inner).retain(is_in_flight);
         let stats = engine.stats();
         self.sampler.tick(engine, &stats, metrics, now_ms);
         reserve.set_new_recovery_bytes(stats.recovery_bytes);
@@ -526,7 +536,14 @@ impl<D: Disk> DriveLoop<D> {
             view.turn_ended = Some(ended);
         });
         metrics.in_flight.set(queue.in_flight() as u64);
-        self.load.note_turn(metrics, engine.order(), log.unpersisted_turns(), ended);
+        // An overdue turn shows that the thread had no CPU, or that its connections kept it busy.
+        let overdue = Duration::from_millis(now_ms.saturating_sub(self.turn_due_ms));
+        self.turn_due_ms =
+            self.tick_due_ms().max(now_ms + took.as_millis() as u64) + TIMER_SLACK_MS;
+        self.load.note_turn(metrics, engine, log.unpersisted_turns(), overdue + took, ended);
+        for wait in self.effects.waits.drain(..) {
+            load::note_wait(&self.parts.all_metrics, wait, ended);
+        }
         self.sampler.turn(engine, began, took, ended, metrics);
         metrics.turns.add(1);
         if took > SLOW_TURN {

@@ -30,6 +30,7 @@ use crate::shares::Charge;
 use crate::shares::request_memory::UNCHARGED_BYTES;
 use crate::status::{Code, Status};
 use crate::stream::{self, Responses};
+use crate::trace::{self, Trace};
 use crate::{Api, Caller};
 
 const NAMES_BYTES: usize = 64 << 10;
@@ -152,7 +153,11 @@ impl Api {
         if call.who.user().is_some()
             && !matches!(properties(call.method).access, Access::Root | Access::Diagnosis)
         {
+            trace::take();
             self.limit_call(call).await?;
+            if let Some(Trace::Blocked(wait)) = trace::take() {
+                call.delayed_by = Some(wait);
+            }
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cored_metrics::hot_keys::{self, Rate};
 use cored_metrics::slow_requests::{self, SlowRequest};
+use cored_metrics::waits::Wait;
 use serde_json::{Value, json};
 
 use crate::http::endpoints::{JSON, Page, TEXT, decoded, values};
@@ -147,7 +148,6 @@ fn rate(rate: &Rate) -> Value {
 
 fn request(request: &SlowRequest) -> Value {
     let ms = |time: Duration| rounded(time.as_secs_f64() * 1000.0);
-    let parts = request.parts;
     let mut fields = json!({
         "time_ms": request.since_1970_ms,
         "took_ms": ms(request.took),
@@ -156,13 +156,11 @@ fn request(request: &SlowRequest) -> Value {
         "range_end": BASE64_STANDARD.encode(&request.range_end),
         "request_bytes": request.request_bytes,
         "answer_bytes": request.response_bytes,
-        "queue_ms": ms(parts.queue),
-        "disk_ms": ms(parts.disk),
-        "replication_ms": ms(parts.replication),
-        "read_ms": ms(parts.read),
-        "reply_ms": ms(parts.reply),
-        "other_ms": ms(parts.other),
+        "waited_for": request.waits.longest().name(),
     });
+    for wait in Wait::ALL {
+        fields[format!("{}_ms", wait.name())] = ms(request.waits[wait]).into();
+    }
     let texts = [
         ("client", request.client.map(|client| client.to_string())),
         ("user", request.user.as_deref().map(str::to_owned)),

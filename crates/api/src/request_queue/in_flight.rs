@@ -7,11 +7,13 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use cored_engine::request::{Error, Reply, ReplyBody, RequestId};
+use cored_engine::request::{Error, Needs, Reply, ReplyBody, RequestId};
 use cored_store::txn::Allowance;
+use cored_store::types::Revision;
 
-use super::{RequestQueue, RequestTrace, Slot, State};
+use super::{RequestQueue, Slot, State};
 use crate::shares::response_memory::Reservation;
+use crate::trace::{self, RequestTrace};
 
 /// The engine's reply, with the memory that was reserved for the response.
 pub type Replied = Result<(Reply, Reservation), Error>;
@@ -52,14 +54,13 @@ impl Completions {
 pub(crate) struct InFlight {
     pub(super) queue: Rc<RequestQueue>,
     pub(super) id: RequestId,
-    /// Whether its reply is reported as a [`RequestTrace`].
-    pub(super) is_traced: bool,
+    pub(super) needs: Needs,
     pub(super) is_read: bool,
 }
 
 impl InFlight {
-    pub(crate) fn number(&self) -> u64 {
-        self.id.number
+    pub(crate) fn trace(&self, revision: Option<Revision>) -> RequestTrace {
+        RequestTrace { number: self.id.number, needs: self.needs, revision }
     }
 
     pub(crate) fn allowance(&self) -> Allowance {
@@ -111,10 +112,7 @@ impl InFlight {
     pub(crate) async fn reply(mut self) -> Replied {
         poll_fn(|cx| self.poll_replied(cx)).await;
         let replied = self.take_if(|_| true).expect("the reply has arrived");
-        if self.is_traced {
-            let revision = replied.as_ref().ok().map(|(reply, _)| reply.revision);
-            self.queue.trace.set(Some(RequestTrace { number: self.id.number, revision }));
-        }
+        trace::request(self.trace(replied.as_ref().ok().map(|(reply, _)| reply.revision)));
         replied
     }
 }

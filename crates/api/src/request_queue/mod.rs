@@ -26,6 +26,7 @@ use prost::Message;
 
 use crate::shares::Ticket;
 use crate::shares::response_memory::{Account, Reservation};
+use crate::trace::{self, RequestTrace};
 use costly::CostlyRequests;
 use renewals::{Batch, OpenBatch};
 use watch_stream::UnreadEvents;
@@ -73,15 +74,6 @@ impl Inbox {
         let Inbox { requests, watch, abandoned, issued_tokens } = self;
         requests.is_empty() && watch.is_empty() && abandoned.is_empty() && issued_tokens.is_empty()
     }
-}
-
-/// Identifies an engine request, so that a slow call's latency can be broken down.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RequestTrace {
-    /// Its [`RequestId::number`].
-    pub number: u64,
-    /// The reply's revision, or `None` if there is no successful reply yet.
-    pub revision: Option<Revision>,
 }
 
 /// An in-flight request, or one whose call has not read the reply yet.
@@ -152,7 +144,6 @@ pub struct RequestQueue {
     /// As the first fields of a response header.
     encoded_identity: Vec<u8>,
     view: RefCell<Rc<EngineView>>,
-    trace: Cell<Option<RequestTrace>>,
     /// The calls that wait in a [`ViewFuture`].
     view_wakers: RefCell<HashMap<u64, Waker>>,
     next: Cell<u64>,
@@ -330,16 +321,13 @@ impl RequestQueue {
     ) -> Result<InFlight, Error> {
         self.check_capacity()?;
         let id = RequestId { number: self.number(), permit, allowance: held.allowance };
-        // One slice's timing says nothing about the whole large range.
-        let is_traced = !matches!(request, Request::Slice(_));
-        if is_traced {
-            self.trace.set(Some(RequestTrace { number: id.number, revision: None }));
-        }
+        let needs = request.needs();
+        trace::request(RequestTrace { number: id.number, needs, revision: None });
         let slot = Slot { state: State::Waiting(None), held, _ticket: ticket };
         self.slots.borrow_mut().insert(id.number, slot);
         self.push(|inbox| inbox.requests.push((id, request)));
         let queue = self.this.upgrade().expect("it is being used");
-        Ok(InFlight { queue, id, is_traced, is_read: false })
+        Ok(InFlight { queue, id, needs, is_read: false })
     }
 
     /// Tells the engine that nobody waits for a request any more.
@@ -482,12 +470,6 @@ impl RequestQueue {
         }
     }
 
-    /// Takes the trace of the engine request that was most recently sent or completed. Call timers
-    /// take it right after polling their call, to learn which engine request that call made.
-    pub fn take_trace(&self) -> Option<RequestTrace> {
-        self.trace.take()
-    }
-
     /// Completes once this cluster is not a standby.
     pub fn taken_over(&self) -> ViewFuture<'_> {
         ViewFuture { queue: self, number: self.number(), holds: |queue| !queue.view().follows }
@@ -523,6 +505,11 @@ impl RequestQueue {
 
     pub fn in_flight(&self) -> usize {
         self.slots.borrow().len() + self.joined.get()
+    }
+
+    /// Whether the request with this number is pending, or its reply is unread.
+    pub fn is_in_flight(&self, number: u64) -> bool {
+        self.slots.borrow().contains_key(&number)
     }
 
     fn number(&self) -> u64 {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cored_engine::Engine;
+use cored_engine::route::RangeMap;
 use cored_store::auth::Store;
 use cored_store::format_version::ClusterVersion;
 use cored_store::standby::SourceRecord;
@@ -18,6 +19,8 @@ pub struct EngineView {
     /// The value of `now_ms` when they last changed.
     pub auth_changed_ms: Option<u64>,
     pub tenants: Arc<Tenants>,
+    /// Which lane owns which keys.
+    pub map: Arc<RangeMap>,
     pub version: ClusterVersion,
     /// This member's directory ID, which never changes.
     pub directory_id: u64,
@@ -65,6 +68,9 @@ impl EngineView {
         }
         share(&mut self.tenants, engine.tenants());
         share(&mut self.source_record, &engine.control().standby.source);
+        if self.map.version() != engine.control().map.version() {
+            self.map = Arc::new(engine.control().map.clone());
+        }
         self.version = engine.version();
         // Until the log is replayed, a founder may not know that it has peers.
         if self.auth.is_some() {

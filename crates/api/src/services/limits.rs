@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::request::{Error, Request};
+use cored_metrics::waits::Wait;
 use cored_proto::{Method, coredpb, etcdserverpb as pb};
 use cored_store::auth::{AuthError, Permit};
 use cored_store::tenants::{self, Kind, PREFIX_KINDS, Tenant};
@@ -19,6 +20,7 @@ use crate::request_queue::Replied;
 use crate::shares::Ticket;
 use crate::shares::response_memory::Reservation;
 use crate::status::{Code, Status};
+use crate::trace;
 
 /// A request waits at most this long for its user's rate, and is otherwise rejected.
 const DELAY_MAX: Duration = Duration::from_millis(250);
@@ -145,7 +147,10 @@ impl Api {
                 (now_ns + long).next_multiple_of(THROTTLED_WAIT_NS) - now_ns
             }
         };
+        trace::blocked(Wait::Backpressure);
         (self.settings.sleep)(Duration::from_nanos(wait_ns)).await;
+        // Again for admission, which has no timer yet.
+        trace::blocked(Wait::Backpressure);
     }
 
     /// Delays a stream's message until the caller's rate allows it. Rejecting it would close the

@@ -26,10 +26,12 @@ use std::rc::{Rc, Weak};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use cored_metrics::waits::Wait;
 use cored_net::fair_queue::ClientAddress;
 use cored_store::pool::{Account, Pool};
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::trace;
 use pacing::{Contention, Credit, Others, Rounds};
 
 pub use cored_store::pool::{Budget, Charge};
@@ -373,7 +375,10 @@ impl Share {
         };
         match window().try_acquire_many_owned(work) {
             Ok(ticket) => Some(ticket),
-            Err(_) => Box::pin(window().acquire_many_owned(work)).await.ok(),
+            Err(_) => {
+                trace::blocked(Wait::Backpressure);
+                Box::pin(window().acquire_many_owned(work)).await.ok()
+            }
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Describes a cluster's problems in plain language, the most urgent first. The members report their
 //! own [conditions](cored_conditions). This adds only what takes several members' views.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cored_client::Down;
 use cored_conditions::Kind;
 use serde_json::Value;
 
 use crate::links::Links;
-use crate::load::time;
+use crate::load::{time, waits};
 use crate::metrics::Sample;
 
 /// A member this many revisions behind is reported as lagging.
@@ -254,17 +254,13 @@ fn slow_requests(slow: &[Value]) -> Option<String> {
     let number = |request: &Value, name: &str| request[name].as_f64().unwrap_or_default();
     let slow: Vec<&Value> = slow.iter().filter(|it| number(it, "took_ms") >= REQUEST_MS).collect();
     let longest = number(slow.first()?, "took_ms");
-    let parts = [
-        ("queue_ms", "waiting for other requests"),
-        ("disk_ms", "waiting for the disk"),
-        ("replication_ms", "waiting for other members"),
-        ("read_ms", "waiting for a leader or a quorum to confirm reads, or reading keys"),
-        ("reply_ms", "sending large responses"),
-    ];
-    let sum = |part: &str| slow.iter().map(|request| number(request, part)).sum::<f64>();
-    let (_, most) = parts.into_iter().max_by(|a, b| sum(a.0).total_cmp(&sum(b.0)))?;
+    let mut sums = BTreeMap::new();
+    for (cause, ms) in slow.iter().flat_map(|request| waits(request)) {
+        *sums.entry(cause).or_insert(0.0) += ms;
+    }
+    let (most, _) = sums.into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
     let text = "In the last hour, requests took up to";
-    Some(format!("{text} {}. Most of that time went into {most}.", time(longest)))
+    Some(format!("{text} {}. They waited longest for: {most}.", time(longest)))
 }
 
 #[cfg(test)]
@@ -334,14 +330,14 @@ process_start_time_seconds 1\ncored_backup_last_timestamp_seconds 740800\n";
         members[2].endpoint = "c:2379".to_owned();
         members[2].down =
             Some(Down::Silent { why: "connection refused".to_owned(), is_closed: true });
-        let slow = [json!({"took_ms": 2500.0, "disk_ms": 2400.0, "queue_ms": 100.0})];
+        let slow = [json!({"took_ms": 2500.0, "disk_ms": 2400.0, "core_ms": 100.0})];
         let expected = [
             "b reports: memberID:2 alarm:CORRUPT.",
             "c is not responding at c:2379: connection refused. Check its process and its network. If it is lost: `coredctl member replace c`.",
             "The latest backup or archive is 3 days old.",
             "b is 7000 revisions behind the most up-to-date member.",
             "Members run different releases: a etcd 3.7.3, b cored 0.2.0.",
-            "In the last hour, requests took up to 2.50 s. Most of that time went into waiting for the disk.",
+            "In the last hour, requests took up to 2.50 s. They waited longest for: disk.",
         ];
         assert_eq!(verdict(&members, &no_links(), &slow, 1_000_000).lines, expected);
     }

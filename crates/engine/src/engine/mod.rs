@@ -32,7 +32,7 @@
 //!             transfer      leadership transfer        log_writer    logs the lanes' records
 //!             epoch         elections, epoch changes   checkpoint    checkpoint creation
 //! top         coordinator   extra state on core 0      dispatch      connects the protocols
-//!             health        what is wrong
+//!             health        what is wrong              progress      how far the core has come
 //! ```
 
 mod checkpoint;
@@ -50,6 +50,7 @@ mod message;
 mod moves;
 mod operations;
 mod peer_message;
+mod progress;
 mod reads;
 mod reports;
 mod requests;
@@ -97,10 +98,11 @@ pub use dispatch::RoleChange;
 pub use health::Health;
 pub use message::CoreMessage;
 pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
+pub use progress::Progress;
 pub use stats::CoreStats;
 pub use turn::{
     Application, BackgroundWork, CheckpointBuild, Decision, Effect, Effects, EngineSettings, Input,
-    Invitation, LogEvent, MembershipChange, Setup, Step, ValueReadId,
+    Invitation, LogEvent, MembershipChange, RequestWait, Setup, Step, ValueReadId, WaitCause,
 };
 
 /// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and

@@ -26,6 +26,11 @@ impl LargeRevision {
         self.applying_until_ms.fetch_max(until_ms, SeqCst);
     }
 
+    /// The latest large revision of which a core has applied a part, or 0.
+    pub fn latest(&self) -> Revision {
+        Revision(self.revision.load(Relaxed))
+    }
+
     /// The large revision above `watermark` that is partly applied, if any.
     pub fn applying(&self, watermark: Revision, now_ms: u64) -> Option<Revision> {
         let at = Revision(self.revision.load(SeqCst));

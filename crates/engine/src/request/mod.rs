@@ -91,6 +91,38 @@ pub(crate) enum Responder {
     LeaderWriting,
 }
 
+/// What a request needs from the cluster before it has a reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Needs {
+    Nothing,
+    /// A confirmation that this member is up to date (R4).
+    Confirmation,
+    /// The leader's state.
+    Leader,
+    /// The commit of its record, if it changes anything.
+    Commit,
+}
+
+impl Request {
+    #[inline]
+    pub fn needs(&self) -> Needs {
+        match self.responder() {
+            Responder::This | Responder::ThisSlowly => Needs::Nothing,
+            Responder::ThisConfirmed => Needs::Confirmation,
+            Responder::LeaderWriting => Needs::Commit,
+            Responder::Leader => match self {
+                Request::Txn(_)
+                | Request::ConfirmPermit
+                | Request::LeaseKeepAlive { .. }
+                | Request::LeaseTimeToLive { .. }
+                | Request::LeaseLeases
+                | Request::CheckLeaseKeys { .. } => Needs::Leader,
+                _ => Needs::Commit,
+            },
+        }
+    }
+}
+
 /// What a standby imports from its source cluster in one request: a batch of consecutive revisions,
 /// and changes to the source's leases, users and limits.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -14,7 +14,7 @@ use prost::Message as _;
 use crate::member::StoredCheckpoint;
 
 /// Fields that are bulky, or the same throughout a script.
-const HIDDEN_FIELDS: &str = "allowance checkpoint data directory_ids dropped header incarnation \
+const HIDDEN_FIELDS: &str = "allowance checkpoint client data directory_ids dropped header incarnation \
                              layers limits loads op permit replicated session";
 
 /// Types that are too bulky to show.

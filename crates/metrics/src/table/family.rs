@@ -11,6 +11,7 @@ use crate::clients::RequestCount;
 use crate::facts::{ConditionState, Facts, LimitUse};
 use crate::histogram::Histogram;
 use crate::text::{Labels, Text};
+use crate::waits::Wait;
 use crate::{CHECKS, Calls, Number};
 
 /// Writes the samples of one metric. The rows of the table call its methods.
@@ -183,6 +184,13 @@ impl Family<'_> {
         }
         for ((version, kind), count) in clients {
             self.sample(&[("client_api_version", version), ("type", kind)], count as f64);
+        }
+    }
+
+    pub fn slow_requests(&mut self) {
+        for wait in Wait::ALL {
+            let count = self.total(|core| &core.slow_requests[wait as usize]);
+            self.sample(&[("waited_for", wait.name())], count);
         }
     }
 

@@ -13,6 +13,7 @@ use cored_proto::Method;
 use cored_proto::etcdserverpb::AlarmMember;
 
 use super::histogram::{self, Histogram};
+use super::waits::{DelayedRequests, Wait};
 use super::{CHECKS, Calls, CheckResults, Clients, HotKeys, Number, Progress, SlowLog};
 
 pub(super) use family::Family;
@@ -86,6 +87,9 @@ macro_rules! metrics {
             pub hot: Mutex<HotKeys>,
             pub slow: Mutex<SlowLog>,
             pub progress: Mutex<Progress>,
+            pub delayed: Mutex<DelayedRequests>,
+            /// Slow requests by their longest wait, in the order of [`Wait::ALL`].
+            pub slow_requests: [Number; Wait::ALL.len()],
         }
 
         /// Duration histograms for calls and other work.
@@ -352,6 +356,9 @@ metrics! {
         // They start at 1 µs. A method appears once it has been called.
         Histogram "cored_request_duration_seconds"
             "Latency of unary requests from arrival to response, fine buckets." |it| it.latencies();
+        Counter "cored_slow_requests_total"
+            "Requests slower than --warning-unary-request-duration, by their longest wait."
+            |it| it.slow_requests();
         Counter "etcd_server_client_requests_total" "Requests by client version." |it| it.clients();
         Gauge "etcd_server_proposals_pending" "Requests awaiting a response."
             |it| it.sum(|c| &c.in_flight);

@@ -292,6 +292,7 @@ impl World {
     fn record_log_events(&mut self, (member, core): CoreIndex) {
         let trace = self.trace();
         let core = &mut self.members[member].cores[core];
+        core.fx.waits.clear();
         for event in core.fx.log_events.drain(..) {
             self.triggers.observe(self.statistics.count(Category::LogEvent, &event));
             if let LogEvent::AutoCompaction { at, step: Step::Starting, .. } = event {

@@ -181,6 +181,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                     barrier,
                     core: usize::from(core),
                     metrics: Arc::default(),
+                    all_metrics: (0..cores).map(|_| Arc::default()).collect(),
                     report_time: Box::new(drop),
                     accepts_early: false,
                     invites: false,

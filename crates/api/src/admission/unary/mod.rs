@@ -11,6 +11,7 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use cored_metrics::waits::Wait;
 use cored_proto::{Method, etcdserverpb as pb};
 use futures_lite::future;
 
@@ -112,7 +113,7 @@ impl Progress {
             let served = api.finish_kv(call, request, allowance, in_flight.reply().await).await;
             api.or_elsewhere(call, request, served).await
         };
-        let served = Timer::trace(timer, &api.queue, Box::pin(served).as_mut()).await;
+        let served = Timer::trace(timer, api, Box::pin(served).as_mut()).await;
         unary.finish(served)
     }
 }
@@ -129,7 +130,7 @@ impl ParkedCall {
     pub fn try_finish(&mut self) -> Option<Result<Response, Status>> {
         let (reply, held) = self.in_flight.take_success()?;
         if let Some(timer) = &mut self.unary.timer {
-            timer.note_reply(&self.in_flight, reply.revision);
+            timer.note_reply(self.in_flight.trace(Some(reply.revision)));
         }
         let response = self.unary.api.whole_response(reply, held);
         Some(self.unary.finish(Ok(response)))
@@ -153,6 +154,8 @@ impl UnaryCall {
             None => {
                 // The client decides how long this takes, so its admission may be outdated.
                 call.permit = None;
+                // If the request has arrived, it waits for memory. Otherwise it is not timed yet.
+                call.delayed_by = Some(Wait::Memory);
                 receive.await
             }
         };
@@ -180,14 +183,14 @@ impl UnaryCall {
         let served = match handler {
             Handler::Kv => {
                 let started = pin!(api.start_kv(call, request, None, decoded_charge));
-                match Timer::trace(timer, &api.queue, started).await {
+                match Timer::trace(timer, api, started).await {
                     Err(status) => Err(status),
                     started => return started,
                 }
             }
             _ => {
                 let mut served = Box::pin(api.run_handler(call, request.clone()));
-                Timer::trace(timer, &api.queue, Pin::as_mut(&mut served)).await
+                Timer::trace(timer, api, Pin::as_mut(&mut served)).await
             }
         };
         Box::pin(api.or_elsewhere(call, request, served)).await.map(Step::Done)

@@ -366,7 +366,7 @@ impl Api {
 }
 
 #[inline]
-fn decode_kv(method: Method, message: &Bytes) -> Result<Request, Status> {
+pub(crate) fn decode_kv(method: Method, message: &Bytes) -> Result<Request, Status> {
     let message = message.clone();
     match method {
         Method::Range => decode(message).map(Request::Range),

@@ -378,6 +378,7 @@ impl Holder {
     }
 
     async fn wait_for(self: &Rc<Holder>, is_local: bool, bytes: usize) -> Reservation {
+        crate::trace::blocked(cored_metrics::waits::Wait::Memory);
         let waits = WaitGuard { client: self, number: self.memory.shares.number() };
         let (served, held) = oneshot::channel();
         let waiting = Waiter { bytes, since: Instant::now(), served };

@@ -18,6 +18,7 @@
 //! wait_queue      actions that wait for the watermark
 //! pending         replies that wait for a leadership confirmation
 //! replies         pending requests, and the delivery of their replies
+//! waits           reports of requests that are set aside
 //! mailbox         messages to cores
 //! ```
 
@@ -36,6 +37,7 @@ mod role;
 mod turn_state;
 pub mod value_reads;
 pub mod wait_queue;
+pub mod waits;
 pub mod work;
 
 use std::sync::Arc;

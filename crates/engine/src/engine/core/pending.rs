@@ -57,6 +57,14 @@ impl PendingConfirmations {
         self.arrived
     }
 
+    pub fn requested_upto(&self) -> u64 {
+        self.requested
+    }
+
+    pub fn confirmed_upto(&self) -> u64 {
+        self.confirmed
+    }
+
     pub fn is_open(&self, id: RequestId) -> bool {
         self.open.contains_key(&id)
     }

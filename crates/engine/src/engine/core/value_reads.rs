@@ -24,11 +24,11 @@ use cored_store::mvcc::{HeldValues, MissingValues, ValueRead};
 use cored_store::probe::probe;
 use cored_store::types::{CoreId, LaneId};
 
-use super::Core;
+use super::{Core, waits};
 use crate::engine::message::Origin;
 use crate::engine::message::operations::Want;
-use crate::engine::message::reads::{PartRead, ShardsQuery};
-use crate::engine::turn::{Effects, ValueReadId};
+use crate::engine::message::reads::{PartRead, ShardRead, ShardsQuery};
+use crate::engine::turn::{Effects, ValueReadId, WaitCause};
 use crate::request::Request;
 use crate::route::ClaimId;
 
@@ -58,6 +58,20 @@ pub enum ValueWaiter {
     Claim(ClaimId, Want),
     /// A query for a digest (a hash of the store) from the given core, with its operation ID.
     Digest(CoreId, u64, ShardsQuery),
+}
+
+impl ValueWaiter {
+    /// The client's request that waits, if there is one.
+    pub fn client(&self) -> Option<Origin> {
+        match self {
+            ValueWaiter::Request(client, _)
+            | ValueWaiter::Part(_, PartRead { read: ShardRead::Range { client, .. }, .. }) => {
+                Some(*client)
+            }
+            ValueWaiter::Claim(_, want) => want.client(),
+            ValueWaiter::Part(..) | ValueWaiter::Digest(..) => None,
+        }
+    }
 }
 
 pub struct ParkedOperation {
@@ -254,6 +268,20 @@ impl ValueReads {
 }
 
 impl Core {
+    /// Like [`ValueReads::park`], and reports the wait of a client's request.
+    pub fn park(
+        &mut self,
+        lane: LaneId,
+        waiter: ValueWaiter,
+        missing: MissingValues,
+        fx: &mut Effects,
+    ) {
+        if let Some(client) = waiter.client() {
+            waits::begin(client, WaitCause::Value, fx);
+        }
+        self.value_reads.park(lane, waiter, missing);
+    }
+
     /// Calls `read`, which reads the shard at `index`, and reports any values that it lacked.
     #[inline]
     pub fn attempt<T>(&mut self, index: usize, read: impl FnOnce(&mut Core) -> T) -> Attempt<T> {

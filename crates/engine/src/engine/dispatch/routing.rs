@@ -3,11 +3,11 @@
 use cored_store::types::{CoreId, LaneId};
 
 use crate::engine::core::replies::{FollowerRequest, RequestStage};
-use crate::engine::core::work::Work;
+use crate::engine::core::{waits, work::Work};
 use crate::engine::members::roster;
 use crate::engine::message::requests::Message;
 use crate::engine::message::{Origin, operations};
-use crate::engine::requests::backpressure::STARTED_MAX;
+use crate::engine::requests::backpressure::{self, STARTED_MAX};
 use crate::engine::requests::writes::ranges_of;
 use crate::engine::{Engine, turn::Effects};
 use crate::request::validate::{self, Sender};
@@ -57,6 +57,7 @@ impl Engine {
         if core.control.rejection(&request).is_none()
             && self.backpressure.holds_back(id, &request, core.now_ms())
         {
+            waits::begin(Origin { core: core.id, id }, backpressure::cause(core), fx);
             return self.backpressure.wait(id, request);
         }
         self.dispatch(id, request, fx);
@@ -187,6 +188,7 @@ impl Engine {
     pub(crate) fn start_throttled(&mut self, fx: &mut Effects) {
         for _ in 0..STARTED_MAX {
             let Some((id, request)) = self.backpressure.next(self.core.now_ms()) else { return };
+            waits::end(Origin { core: self.core.id, id }, fx);
             if self.core.is_stopping() {
                 self.core.replies.deliver(id, Err(Error::Stopped), fx);
             } else {

@@ -1,6 +1,7 @@
 //! Resumes the operations whose values have been read from the disk (R17).
 
 use crate::engine::core::value_reads::{ParkedOperation, ValueWaiter};
+use crate::engine::core::waits;
 use crate::engine::message::operations::{self, ClaimResult};
 use crate::engine::message::reads::{self, PartRead, ShardReadReply, ShardsReply};
 use crate::engine::requests::shard::{self, Arrival};
@@ -16,6 +17,9 @@ impl Engine {
         while core.turn.meter.has_budget()
             && let Some(ParkedOperation { lane, waiter, held, .. }) = core.value_reads.next_ready()
         {
+            if let Some(client) = waiter.client() {
+                waits::end(client, fx);
+            }
             let Some(held) = held else {
                 fail(core, waiter, fx);
                 continue;

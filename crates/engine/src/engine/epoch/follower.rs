@@ -95,6 +95,11 @@ impl Follower {
         &self.merge
     }
 
+    /// The position that the leader's watermark is known to have reached.
+    pub fn upto(&self) -> Position {
+        self.upto
+    }
+
     pub fn receive(
         &mut self,
         core: &mut Core,

@@ -85,6 +85,8 @@ pub struct Forwarding {
     has_waited_alone: bool,
     /// The peers that were found to have exited before this core opened.
     exited: BTreeSet<u64>,
+    /// The number of read indexes whose reads have been confirmed.
+    pub confirmed_read_indexes: u64,
     /// The number of read indexes that have failed.
     pub failed_read_indexes: u64,
     /// The number of read indexes that were sent as retries.
@@ -118,6 +120,13 @@ impl Forwarding {
 
     fn accepting_leader(&self) -> Option<u64> {
         if self.has_rejected { None } else { self.leader() }
+    }
+
+    /// How many more read indexes must be confirmed to cover all reads so far. Without a leader,
+    /// that includes one that cannot be sent yet.
+    pub fn pending_read_indexes(&self) -> u64 {
+        let needs_another = !self.unconfirmed.is_empty() || self.accepting_leader().is_none();
+        self.read_indexes.len() as u64 + u64::from(needs_another)
     }
 
     /// Starts a request that is waiting for a leader, if possible: forwards it, or queues it for
@@ -288,6 +297,7 @@ impl Forwarding {
     fn receive_read_index(&mut self, core: &mut Core, id: RequestId, confirmed: Option<Position>) {
         let Some(index) = self.read_indexes.iter().position(|sent| sent.id == id) else { return };
         if let Some(confirmed) = confirmed {
+            self.confirmed_read_indexes += index as u64 + 1;
             for read in self.read_indexes.drain(..=index).flat_map(|sent| sent.reads) {
                 core.waiting.push(confirmed, WaitAction::Read(read));
             }

@@ -47,11 +47,21 @@ pub enum Message {
 pub enum Want {
     /// Only the latches.
     Latches,
-    /// A transaction's reads. The field holds what it has read so far. The shard adds the reads of
+    /// A transaction's reads. `reads` holds what it has read so far. The shard adds the reads of
     /// its own keys, and returns the result.
-    Reads(Arc<TxnReads>),
+    Reads { client: Origin, reads: Arc<TxnReads> },
     /// The keys attached to each of these leases, in the order of the leases.
     KeysOf(Arc<[LeaseId]>, KeyLimit),
+}
+
+impl Want {
+    /// The client's request that the claim is for, if there is a single one.
+    pub fn client(&self) -> Option<Origin> {
+        match self {
+            Want::Reads { client, .. } => Some(*client),
+            Want::Latches | Want::KeysOf(..) => None,
+        }
+    }
 }
 
 /// Soft limits on the number and the total size of one lease's keys that one operation deletes.

@@ -14,6 +14,7 @@ use cored_store::mvcc::{KeySetRevision, VersionId};
 use cored_store::types::{KeyRange, LaneId, LeaseId, Revision};
 use cored_store::watch::WatcherId;
 
+use super::Origin;
 use crate::engine::stats::CoreStats;
 use crate::order::Pin;
 use crate::request::ReadLimits;
@@ -58,6 +59,7 @@ pub struct PartRead {
 #[derive(Clone, Debug)]
 pub enum ShardRead {
     Range {
+        client: Origin,
         /// The client's request, shared by all parts.
         request: Arc<pb::RangeRequest>,
         at: Revision,

@@ -9,9 +9,10 @@ use cored_store::types::{LaneId, LeaseId};
 
 use crate::engine::core::lane::LatchWaiter;
 use crate::engine::core::value_reads::{Attempt, ValueWaiter};
+use crate::engine::core::{Core, waits};
 use crate::engine::message::operations::{ClaimResult, KeyLimit, Message, RecordToApply, Want};
 use crate::engine::requests::writes::{KeyLocation, ranges_of};
-use crate::engine::{core::Core, turn::Effects};
+use crate::engine::turn::{Effects, WaitCause};
 use crate::route::latch::{ClaimKind, Grant};
 use crate::route::{Claim, ClaimId};
 
@@ -42,7 +43,11 @@ impl Core {
         let waiter = || LatchWaiter::Claim(op, kept, wanted);
         match self.lanes[index].latches.claim(op, claim.clone(), kind, waiter) {
             Grant::Now => self.grant(op, lane, &claim, want, fx),
-            Grant::Later => {}
+            Grant::Later => {
+                if let Some(client) = want.client() {
+                    waits::begin(client, WaitCause::Latch, fx);
+                }
+            }
         }
     }
 
@@ -66,7 +71,7 @@ impl Core {
                     self.turn.meter.spend(keys.iter().map(Vec::len).sum(), 0);
                     ClaimResult::Keys(keys)
                 }
-                Want::Reads(mut reads) => {
+                Want::Reads { client, mut reads } => {
                     let attempt = self.attempt(index, |core| {
                         let shard = &core.lanes[index].shard;
                         let control = &core.control;
@@ -80,8 +85,8 @@ impl Core {
                     // Wait for the missing values, unless the transaction is rejected anyway.
                     match attempt {
                         Attempt::Missing((), missing) if reads.rejection().is_none() => {
-                            let waiter = ValueWaiter::Claim(op, Want::Reads(reads));
-                            return self.value_reads.park(lane, waiter, missing);
+                            let waiter = ValueWaiter::Claim(op, Want::Reads { client, reads });
+                            return self.park(lane, waiter, missing, fx);
                         }
                         Attempt::Done(()) | Attempt::Missing(..) => ClaimResult::Reads(reads),
                     }
@@ -140,6 +145,7 @@ impl Core {
             self.turn.meter.spend_step();
             match waiting {
                 LatchWaiter::Request(origin, request) => {
+                    waits::end(origin, fx);
                     // Its keys may have moved to another shard meanwhile, and may even be moving
                     // back.
                     let ranges = ranges_of(&request);
@@ -148,7 +154,12 @@ impl Core {
                         self.evaluate(index, origin, request, fx);
                     }
                 }
-                LatchWaiter::Claim(op, claim, want) => self.grant(op, lane, &claim, want, fx),
+                LatchWaiter::Claim(op, claim, want) => {
+                    if let Some(client) = want.client() {
+                        waits::end(client, fx);
+                    }
+                    self.grant(op, lane, &claim, want, fx);
+                }
             }
         }
         !self.lanes[index].latches.has_unchecked()

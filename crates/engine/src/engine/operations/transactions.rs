@@ -17,9 +17,11 @@ use cored_store::types::LaneId;
 use cored_store::work::Meter;
 
 use super::claims::{ClaimStep, Claims};
+use crate::engine::core::{Core, waits};
+use crate::engine::message::Origin;
 use crate::engine::message::operations::{ClaimResult, Message, Want};
 use crate::engine::requests::writes::{as_txn, delete_reply};
-use crate::engine::{core::Core, message::Origin, turn::Effects};
+use crate::engine::turn::{Effects, WaitCause};
 use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::route::{Claim, ClaimId};
 use crate::shard::{WRITE_KEYS, has_range_delete};
@@ -58,7 +60,7 @@ struct CrossShardTransaction {
 
 impl CrossShardTransaction {
     fn send_claim(&mut self, core: &mut Core, lane: LaneId, claim: Claim, fx: &mut Effects) {
-        let want = Want::Reads(std::mem::take(&mut self.reads));
+        let want = Want::Reads { client: self.origin, reads: std::mem::take(&mut self.reads) };
         self.queried_lane = lane;
         self.claims.add(vec![ClaimStep { lane, claim, want }]);
         self.claims.claim_next(core, fx);
@@ -81,6 +83,7 @@ impl CrossShardTransactions {
         let can_delete = self.waiting_deletions.is_empty() && can_delete(core);
         if !can_delete && has_range_delete(&request) {
             probe("a deletion waits for memory");
+            waits::begin(origin, WaitCause::Memory, fx);
             return self.waiting_deletions.push_back((origin, request));
         }
         self.start(core, origin, request, fx);
@@ -100,8 +103,9 @@ impl CrossShardTransactions {
         if bytes > bytes_max {
             self.reject(core, op, TxnError::RecordTooLarge.into(), fx);
         } else {
-            let deletion = self.end(core, op, fx);
-            self.waiting_deletions.push_back(deletion);
+            let (origin, request) = self.end(core, op, fx);
+            waits::begin(origin, WaitCause::Memory, fx);
+            self.waiting_deletions.push_back((origin, request));
         }
         false
     }
@@ -203,6 +207,7 @@ impl CrossShardTransactions {
             && can_delete(core)
             && let Some((origin, request)) = self.waiting_deletions.pop_front()
         {
+            waits::end(origin, fx);
             // The deletion has already passed through the work queue, so start it without charging
             // this turn's budget.
             core.turn.meter.begin_timed_step();

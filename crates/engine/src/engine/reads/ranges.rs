@@ -33,7 +33,7 @@ use super::counts::{ReportedCount, ReportedCounts};
 use super::merging::merge_rows;
 use crate::engine::message::reads::{Message, PartRead, ShardRead, ShardReadReply};
 use crate::engine::requests::shard::{pin_large_range, read_revision};
-use crate::engine::{core::Core, turn::Effects};
+use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, ReadLimits, Reply, ReplyBody, RequestId};
 use crate::shard::{RangeTooLarge, Rows, page_rows};
 
@@ -223,6 +223,7 @@ impl RangeReads {
                 lane,
                 range: read.parts[part].range.clone(),
                 read: ShardRead::Range {
+                    client: Origin { core: core.id, id: read.id },
                     request: Arc::clone(&read.request),
                     at: read.at,
                     rows_max,

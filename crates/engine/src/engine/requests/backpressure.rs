@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use cored_store::probe::probe;
 
 use crate::engine::core::replies::size_class;
-use crate::engine::{core::Core, peer_message::PeerMessage};
+use crate::engine::{core::Core, peer_message::PeerMessage, turn::WaitCause};
 use crate::request::{Request, RequestId};
 
 /// Minimum per-core write rate in bytes per second: about a thousand small values. A minute at this
@@ -54,6 +54,10 @@ impl Backpressure {
         self.shares.iter().all(|share| share.waiting.is_empty())
     }
 
+    pub fn is_at_minimum(&self) -> bool {
+        self.bytes_per_s.is_some_and(|limit| limit <= WRITE_BYTES_MIN)
+    }
+
     /// Sets the limit, which is ignored during shutdown.
     pub fn limit(&mut self, core: &mut Core, bytes_per_s: Option<u64>) {
         if self.bytes_per_s.is_none() {
@@ -92,8 +96,7 @@ impl Backpressure {
             let has_versions = message.version_bytes() > entry_bytes;
             return has_versions || entry_bytes > ALWAYS_ACCEPTED_BYTES;
         }
-        let is_at_minimum = self.bytes_per_s.is_some_and(|limit| limit <= WRITE_BYTES_MIN);
-        if !is_at_minimum || entry_bytes <= ALWAYS_ACCEPTED_BYTES {
+        if !self.is_at_minimum() || entry_bytes <= ALWAYS_ACCEPTED_BYTES {
             return false;
         }
         probe("a follower throttles entries");
@@ -144,6 +147,11 @@ impl Backpressure {
         let bytes_per_s = bytes_per_s / in_use.max(1) as u64;
         self.share(bytes).take(bytes, bytes_per_s, now_ms)
     }
+}
+
+/// Why writes are throttled, given that they are.
+pub fn cause(core: &Core) -> WaitCause {
+    if core.order.usage().memory.is_short() { WaitCause::Memory } else { WaitCause::Backpressure }
 }
 
 impl TokenBucket {

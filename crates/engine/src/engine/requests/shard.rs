@@ -16,9 +16,10 @@ use super::writes::{KeyLocation, ranges_of};
 use crate::engine::core::lane::LatchWaiter;
 use crate::engine::core::value_reads::{Attempt, ValueWaiter};
 use crate::engine::core::work::TurnMeter;
+use crate::engine::core::{Core, waits};
 use crate::engine::message::Origin;
 use crate::engine::message::reads::{self, PartRead, ShardRead, ShardReadReply};
-use crate::engine::{core::Core, turn::Effects};
+use crate::engine::turn::{Effects, WaitCause};
 use crate::order::Pin;
 use crate::request::{Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, Slice};
 use crate::route::Claim;
@@ -66,6 +67,7 @@ pub fn process(
         };
         if !is_read && is_blocked() {
             probe_if("a write with a lease waits for a latch", !claim.binds.is_empty());
+            waits::begin(origin, WaitCause::Latch, fx);
             return latches.wait(claim, LatchWaiter::Request(origin, request));
         }
     }
@@ -80,7 +82,7 @@ pub fn process(
         // The range will be read in slices, each of which fetches its own values.
         Attempt::Missing(reply @ Ok(Reply { body: ReplyBody::LargeRange(_), .. }), _) => reply,
         Attempt::Missing(_, missing) => {
-            return core.value_reads.park(lane, ValueWaiter::Request(origin, request), missing);
+            return core.park(lane, ValueWaiter::Request(origin, request), missing, fx);
         }
     };
     core.respond(origin, reply, fx);
@@ -135,7 +137,7 @@ pub fn process_read(core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effe
                 ) => found,
                 Attempt::Missing(_, missing) => {
                     let part = PartRead { op, part, lane, range, read };
-                    return core.value_reads.park(lane, ValueWaiter::Part(from, part), missing);
+                    return core.park(lane, ValueWaiter::Part(from, part), missing, fx);
                 }
             }
         }
@@ -163,7 +165,7 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
     let events_max = core.limits.history_events;
     match *read {
         ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
-        ShardRead::Range { ref request, at, rows_max, limits } => {
+        ShardRead::Range { ref request, at, rows_max, limits, .. } => {
             let rows = shard.range(request, range, at, Coverage::Part { rows_max }, limits);
             spend_range(&mut core.turn.meter, &rows);
             ShardReadReply::Rows(rows, shard.store().key_set_revision().clone())

@@ -161,7 +161,7 @@ impl Core {
     ) {
         let needs_one_value = matches!(request, Request::Put(_));
         if needs_one_value || missing.needed_bytes() < self.limits.held_value_bytes {
-            self.value_reads.park(lane, ValueWaiter::Request(origin, request), missing);
+            self.park(lane, ValueWaiter::Request(origin, request), missing, fx);
         } else {
             probe("a write needs more values than it may hold");
             self.send(self.id, operations::Message::CrossShard { origin, request }, fx);

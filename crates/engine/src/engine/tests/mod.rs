@@ -30,6 +30,7 @@ mod roles;
 mod tenants;
 mod turns;
 mod value_reads;
+mod waits;
 
 use cored_store::mvcc::ValueRead;
 use cored_store::mvcc::build::MemorySink;
@@ -63,6 +64,7 @@ struct Node {
     watch: Vec<(StreamId, pb::WatchResponse)>,
     failed_streams: Vec<(StreamId, StreamError)>,
     log_events: Vec<LogEvent>,
+    waits: Vec<RequestWait>,
     build: Option<Box<CheckpointBuild>>,
     /// The number of checkpoint builds requested. The harness runs none by itself.
     builds: usize,
@@ -150,6 +152,7 @@ impl Node {
             watch: Vec::new(),
             failed_streams: Vec::new(),
             log_events: Vec::new(),
+            waits: Vec::new(),
             build: None,
             builds: 0,
             speedups: 0,
@@ -210,6 +213,7 @@ impl Node {
         self.written[core].extend(fx.turn);
         self.reads.extend(fx.reads.into_iter().map(|(id, read)| (core, id, read)));
         self.log_events.extend(fx.log_events);
+        self.waits.extend(fx.waits);
         for effect in fx.rare {
             match effect {
                 Effect::Fail(upto, error) => self.failed.push((upto, error)),

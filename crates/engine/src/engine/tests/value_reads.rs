@@ -82,6 +82,25 @@ fn a_range_waits_for_its_values() {
 }
 
 #[test]
+fn only_the_request_that_needs_a_value_reports_a_wait() {
+    let mut node = stored(&["a", "x"]);
+    let compare = vec![pb::Compare {
+        key: "x".into(),
+        target: CompareTarget::Value as i32,
+        target_union: Some(TargetUnion::Value(value("x").into())),
+        ..Default::default()
+    }];
+    let txn = pb::TxnRequest { compare, success: vec![put_op("b", 0)], failure: vec![] };
+    for request in [range("x", ""), range("b", "y"), Request::Txn(txn), replace("x")] {
+        let id = node.park(request);
+        assert_eq!(node.take_waits(), [(id, Some(WaitCause::Value))]);
+        node.put(1, "z", "");
+        node.resume(id);
+        assert_eq!(node.take_waits(), [(id, None)]);
+    }
+}
+
+#[test]
 fn a_parked_write_takes_no_position_and_delays_no_other() {
     let mut node = stored(&["a", "b"]);
     let before = node.order.position();

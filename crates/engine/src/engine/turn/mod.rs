@@ -193,6 +193,33 @@ pub struct Effects {
     /// Encoded `WatchResponse`s for this core's streams, in order.
     pub watch: Vec<(StreamId, MessageRun)>,
     pub log_events: Vec<LogEvent>,
+    /// The requests that this turn has set aside or continued, in order. Only for diagnosis.
+    pub waits: Vec<RequestWait>,
+}
+
+/// The start or the end of a wait. The core that reports the start also reports the end, unless the
+/// role changes first. The parts of a range can wait concurrently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestWait {
+    /// The core of the request's client.
+    pub core: CoreId,
+    /// The request's [`RequestId::number`].
+    pub number: u64,
+    /// `None` at the end of a wait.
+    pub cause: Option<WaitCause>,
+}
+
+/// Why a request cannot run yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitCause {
+    /// Another operation has latched its keys or its lease (R9).
+    Latch,
+    /// It needs a value from the disk (R17).
+    Value,
+    /// Writes are throttled until a checkpoint is ready.
+    Backpressure,
+    /// Memory is short, or a deletion has no room for its keys.
+    Memory,
 }
 
 impl Effects {

@@ -3,8 +3,9 @@
 //!
 //! Puts and ranges are timed without reading the clock: a request arrives when its socket is read,
 //! and its response is ready when the engine's turn finishes. The latency breakdown is
-//! reconstructed afterwards, only for slow requests, from each core's
-//! [`Progress`](cored_metrics::Progress).
+//! [reconstructed](breakdown) afterwards, and only for slow requests.
+
+mod breakdown;
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,19 +15,23 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use cored_metrics::progress::ProgressSample;
-use cored_metrics::slow_requests::{self, Parts, SlowRequest};
+use cored_engine::request::{Needs, Request};
+use cored_metrics::slow_requests::{self, SlowRequest};
+use cored_metrics::waits::{Wait, Waits};
 use cored_proto::Method;
-use cored_store::types::Revision;
+use cored_store::txn::Footprint;
+use cored_store::types::{KeyRange, LaneId};
 use futures_lite::Stream;
 
 use super::UnaryCall;
 use crate::call::Call;
 use crate::methods::properties;
 use crate::ranges::large::{LargeResponse, Response};
-use crate::request_queue::{InFlight, RequestQueue, RequestTrace};
+use crate::services::kv::decode_kv;
 use crate::status::Status;
+use crate::trace::{self, RequestTrace, Trace};
 use crate::{Api, wire};
+use breakdown::Breakdown;
 
 /// How much of a request is searched for the keys to report.
 const HEAD_BYTES: usize = 256;
@@ -55,41 +60,98 @@ impl Default for SlowFilter {
     }
 }
 
-#[derive(Clone, Copy)]
 pub(super) struct Timer {
     arrived: Instant,
-    /// The call's most recent engine request.
-    trace: Option<RequestTrace>,
+    /// The call's current step. Most calls have only one: a single engine request.
+    step: Option<Trace>,
+    /// When that step began.
+    since: Instant,
+    /// The waits of the steps before it.
+    earlier: Option<Box<Waits>>,
 }
 
 impl Timer {
     #[inline]
     pub(super) fn start(call: &Call) -> Timer {
-        Timer { arrived: call.arrived.unwrap_or_else(Instant::now), trace: None }
+        let arrived = call.arrived.unwrap_or_else(Instant::now);
+        let mut timer = Timer { arrived, step: None, since: arrived, earlier: None };
+        if let Some(wait) = call.delayed_by
+            && call.arrived.is_some()
+        {
+            timer.since = Instant::now().max(arrived);
+            timer.earlier.insert(Box::default())[wait] = timer.since - arrived;
+        }
+        timer
     }
 
-    /// Runs a part of a call, and notes its last engine request.
+    /// Runs a part of a call, and notes its steps.
     pub(super) fn trace<T>(
         timer: &mut Option<Timer>,
-        queue: &RequestQueue,
+        api: &Api,
         mut part: Pin<&mut impl Future<Output = T>>,
     ) -> impl Future<Output = T> {
-        poll_fn(move |cx| {
-            // Discard another call's trace, so that one found after the poll is this call's.
-            queue.take_trace();
-            let polled = part.as_mut().poll(cx);
-            let trace = queue.take_trace();
-            if trace.is_some()
-                && let Some(timer) = timer
-            {
-                timer.trace = trace;
-            }
-            polled
+        poll_fn(move |cx| match timer {
+            Some(timer) => timer.observe(api, || part.as_mut().poll(cx)),
+            None => part.as_mut().poll(cx),
         })
     }
 
-    pub(super) fn note_reply(&mut self, request: &InFlight, revision: Revision) {
-        self.trace = Some(RequestTrace { number: request.number(), revision: Some(revision) });
+    #[inline]
+    fn observe<T>(&mut self, api: &Api, poll: impl FnOnce() -> Poll<T>) -> Poll<T> {
+        // Discard another call's trace, so that one found after the poll is this call's.
+        trace::take();
+        let polled = poll();
+        if let Some(step) = trace::take() {
+            self.enter(api, step);
+        }
+        if polled.is_pending()
+            && let None | Some(Trace::Request(RequestTrace { revision: Some(_), .. })) = self.step
+        {
+            // It does not wait for the engine, but for another thread, for example.
+            self.enter(api, Trace::Blocked(Wait::Other));
+        }
+        polled
+    }
+
+    #[inline]
+    fn enter(&mut self, api: &Api, step: Trace) {
+        match (self.step, step) {
+            (None, _) => {}
+            (Some(Trace::Request(old)), Trace::Request(new)) if old.number == new.number => {}
+            (Some(_), _) => self.end_step(api),
+        }
+        self.step = Some(step);
+    }
+
+    /// Keeps the waits of a step that is not the call's last.
+    #[cold]
+    fn end_step(&mut self, api: &Api) {
+        let now = Instant::now();
+        if now - self.since > slow_requests::DURATION_MIN {
+            self.earlier = Some(Box::new(self.waits(api, None, now)));
+        }
+        self.since = now;
+    }
+
+    pub(super) fn note_reply(&mut self, request: RequestTrace) {
+        self.step = Some(Trace::Request(request));
+    }
+
+    /// The waits so far whose cause is known. If the current step writes keys, `lane` logs them.
+    fn waits(&self, api: &Api, lane: Option<LaneId>, ended: Instant) -> Waits {
+        let mut waits = self.earlier.as_deref().copied().unwrap_or_default();
+        match self.step {
+            Some(Trace::Request(request)) => {
+                let breakdown =
+                    Breakdown::new(&api.settings.cores, &api.metrics, self.since, ended);
+                waits += breakdown.of(request, lane);
+            }
+            Some(Trace::Blocked(wait)) => {
+                waits[wait] += ended.saturating_duration_since(self.since)
+            }
+            None => {}
+        }
+        waits
     }
 }
 
@@ -113,18 +175,20 @@ impl UnaryCall {
         self.api.metrics.durations.calls[method as usize].latency.observe(took);
         match response {
             Ok(Response::Large(LargeResponse { len_bytes, chunks })) => {
-                let noted = self.describe(timer, ended, None, None);
+                let noted = self.describe(&timer, ended, None, None);
                 let api = Rc::clone(&self.api);
-                let chunks = Box::pin(TimedChunks { api, noted, ended, bytes: len_bytes, chunks });
+                let step = Some(Trace::Blocked(Wait::Client));
+                let timer = Timer { arrived: ended, step, since: ended, earlier: None };
+                let chunks = Box::pin(TimedChunks { api, noted, timer, bytes: len_bytes, chunks });
                 return Ok(Response::Large(LargeResponse { len_bytes, chunks }));
             }
             _ if !self.api.is_slow(took) => {}
             Ok(Response::Whole(ref message, _)) => {
-                self.api.record_slow(self.describe(timer, ended, Some(message), None));
+                self.api.record_slow(self.describe(&timer, ended, Some(message), None));
             }
             Err(ref status) => {
                 let error = Some(status.message.to_string());
-                self.api.record_slow(self.describe(timer, ended, None, error));
+                self.api.record_slow(self.describe(&timer, ended, None, error));
             }
         }
         response
@@ -132,7 +196,7 @@ impl UnaryCall {
 
     fn describe(
         &self,
-        timer: Timer,
+        timer: &Timer,
         ended: Instant,
         response: Option<&Bytes>,
         error: Option<String>,
@@ -142,10 +206,16 @@ impl UnaryCall {
         let (key, range_end) = keys(method, head).unwrap_or_default();
         let since = SystemTime::now() - timer.arrived.elapsed();
         let since_1970 = since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let took = ended - timer.arrived;
+        let mut waits = timer.waits(&self.api, self.lane(timer), ended);
+        // Between its waits, a read or a write of keys is queued or running on a core.
+        let rest = if properties(method).is_kv() { Wait::Core } else { Wait::Other };
+        let rest_time = took.saturating_sub(waits.total());
+        waits[rest] += rest_time;
         SlowRequest {
             since_1970_ms: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX),
-            took: ended - timer.arrived,
-            parts: self.parts(timer, ended),
+            took,
+            waits,
             method,
             client: self.call.client,
             user: self.call.who.user().cloned(),
@@ -158,80 +228,28 @@ impl UnaryCall {
         }
     }
 
-    /// Breaks the latency down by phase.
-    fn parts(&self, timer: Timer, ended: Instant) -> Parts {
-        let Api { queue, metrics, settings, .. } = &*self.api;
-        let took = ended - timer.arrived;
-        let Some(trace) = timer.trace else { return Parts { other: took, ..Parts::default() } };
-        let own = metrics.progress.lock().unwrap_or_else(PoisonError::into_inner);
-        if !own.reaches(timer.arrived) {
-            return Parts { other: took, ..Parts::default() };
-        }
-        let Some(taken) = own.first(timer.arrived, |sample| sample.taken >= trace.number) else {
-            return Parts { queue: took, ..Parts::default() };
-        };
-        let unfinished_ms =
-            cored_metrics::unfinished_write_ms(&settings.cores, queue.view().now_ms);
-        if Duration::from_millis(unfinished_ms) >= settings.election {
-            // This member's disk is stalled, so attribute all time after queueing to the disk.
-            let queue = taken.at.clamp(timer.arrived, ended) - timer.arrived;
-            return Parts { queue, disk: took - queue, ..Parts::default() };
-        }
-        let method = self.call.method;
-        let reads = matches!(method, Method::Range | Method::Txn);
-        let leads = settings.leader.id() == Some(queue.identity().member_id);
-        // When the request was processed, became durable and became visible.
-        let mut times = [taken.at; 3];
-        match trace.revision {
-            Some(revision) if leads => {
-                // A write is processed when the revision counter reaches its revision. A range is
-                // processed when it is dequeued, and then waits for what it read to commit.
-                let is_processed = |sample: &ProgressSample| {
-                    method == Method::Range || sample.counter >= revision.0
-                };
-                let processed = own.first(taken.at, is_processed).map_or(ended, |sample| sample.at);
-                let visible = own.first(processed, |sample| sample.watermark >= revision.0);
-                let visible = visible.map_or(ended, |sample| sample.at);
-                drop(own);
-                times =
-                    [processed, self.durable(processed).unwrap_or(visible).min(visible), visible];
-            }
-            // The write was forwarded to the leader.
-            Some(_) if method.service() == Method::Put.service() && method != Method::Range => {
-                times[2] = ended;
-            }
-            _ => {}
-        }
-        let [processed, durable, visible] = times.map(|time| time.clamp(timer.arrived, ended));
-        let rest = ended - visible;
-        Parts {
-            queue: processed - timer.arrived,
-            disk: durable - processed,
-            replication: visible - durable,
-            read: if reads { rest } else { Duration::ZERO },
-            other: if reads { Duration::ZERO } else { rest },
-            reply: Duration::ZERO,
-        }
-    }
-
-    /// When everything logged by time `from` became durable on this member. `None` in a
-    /// single-member cluster, where only the disk can delay a write.
-    fn durable(&self, from: Instant) -> Option<Instant> {
-        let Api { metrics, settings, .. } = &*self.api;
-        let peers = metrics.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        if peers.is_empty() {
+    /// The lane that evaluates a write or a transaction: the lowest that owns some of its keys.
+    /// `None` for any other call.
+    fn lane(&self, timer: &Timer) -> Option<LaneId> {
+        let Some(Trace::Request(RequestTrace { needs: Needs::Commit | Needs::Leader, .. })) =
+            timer.step
+        else {
             return None;
-        }
-        let cores = settings.cores.iter().filter_map(|core| {
-            core.progress.lock().unwrap_or_else(PoisonError::into_inner).durable(from)
-        });
-        cores.max()
+        };
+        let ranges = match decode_kv(self.call.method, &self.request).ok()? {
+            Request::Put(put) => vec![KeyRange::single(&put.key)],
+            Request::DeleteRange(it) => vec![KeyRange::from_request(&it.key, &it.range_end)],
+            Request::Txn(txn) => Footprint::of(&txn).ranges,
+            _ => return None,
+        };
+        let view = self.api.queue.view();
+        ranges.iter().flat_map(|range| view.map.split(range)).map(|(_, lane)| lane).min()
     }
 }
 
 impl Drop for UnaryCall {
     fn drop(&mut self) {
-        let Some(timer) = self.timer else { return };
+        let Some(timer) = &self.timer else { return };
         let ended = Instant::now().max(timer.arrived);
         if self.api.is_slow(ended - timer.arrived) {
             self.api.record_slow(self.describe(timer, ended, None, Some(CANCELLED.to_owned())));
@@ -254,6 +272,7 @@ impl Api {
         let second = now_ms / 1000;
         let mut noted = self.slow_filter.get();
         if request.took > self.settings.slow_request {
+            self.metrics.slow_requests[request.waits.longest() as usize].add(1);
             if noted.second != second {
                 noted.second = second;
                 noted.lines = 0;
@@ -277,8 +296,8 @@ impl Api {
 struct TimedChunks {
     api: Rc<Api>,
     noted: SlowRequest,
-    /// When the first chunk was ready.
-    ended: Instant,
+    /// Runs from when the first chunk was ready.
+    timer: Timer,
     bytes: u32,
     chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
 }
@@ -287,9 +306,13 @@ impl Stream for TimedChunks {
     type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let polled = self.chunks.as_mut().poll_next(cx);
+        let TimedChunks { api, noted, timer, chunks, .. } = &mut *self;
+        let polled = timer.observe(api, || chunks.as_mut().poll_next(cx));
+        if polled.is_ready() {
+            timer.enter(api, Trace::Blocked(Wait::Client));
+        }
         if let Poll::Ready(Some(Err(status))) = &polled {
-            self.noted.error = Some(status.message.to_string());
+            noted.error = Some(status.message.to_string());
         }
         polled
     }
@@ -297,10 +320,12 @@ impl Stream for TimedChunks {
 
 impl Drop for TimedChunks {
     fn drop(&mut self) {
-        let reply = self.ended.elapsed();
+        let ended = Instant::now();
         let mut request = self.noted.clone();
-        request.took += reply;
-        request.parts.reply = reply;
+        request.took += ended.saturating_duration_since(self.timer.arrived);
+        request.waits += self.timer.waits(&self.api, None, ended);
+        let rest_time = request.took.saturating_sub(request.waits.total());
+        request.waits[Wait::Core] += rest_time;
         request.response_bytes = u64::from(self.bytes);
         if self.api.is_slow(request.took) {
             self.api.record_slow(request);

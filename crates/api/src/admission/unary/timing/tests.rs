@@ -4,10 +4,12 @@ use std::sync::Arc;
 use cored_metrics::progress::ProgressSample;
 use cored_net::testing::wait::hold_fault;
 use cored_proto::etcdserverpb as pb;
+use cored_store::types::Revision;
 use prost::Message as _;
 
 use super::*;
 use crate::tests::double::{World, settings};
+use crate::tests::memory::TestMemory;
 use crate::{Caller, Settings};
 
 #[test]
@@ -64,11 +66,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(others: &[u64]) -> Fixture {
+    fn new() -> Fixture {
         let cores: Arc<[Arc<cored_metrics::CoreMetrics>]> = Arc::new([Arc::default()]);
         let core = Arc::clone(&cores[0]);
-        let peers = others.iter().map(|member| Arc::new(cored_metrics::Peer::new(*member)));
-        core.peers.lock().expect("not poisoned").extend(peers);
         let slow_request = Duration::from_millis(300);
         let log_slow =
             |request: &SlowRequest| LOGGED.with_borrow_mut(|it| it.push(request.clone()));
@@ -80,10 +80,11 @@ impl Fixture {
         self.began + Duration::from_millis(ms)
     }
 
-    /// Records the core's [`Progress`](metrics::Progress) at time `ms`.
-    fn sample(&self, ms: u64, taken: u64, counter: i64, durable: u64, watermark: i64) {
-        let sample =
-            ProgressSample { at: self.at(ms), taken, counter, logged: 1, durable, watermark };
+    /// Records the core's progress at time `ms`.
+    fn sample(&self, ms: u64, latest: i64, durable: u64) {
+        let latest = Revision(latest).into();
+        let idle = ProgressSample::idle(self.at(ms));
+        let sample = ProgressSample { taken: u64::MAX, latest, logged: 1, durable, ..idle };
         self.core.progress.lock().expect("not poisoned").record(sample);
     }
 
@@ -103,30 +104,49 @@ impl Fixture {
 }
 
 #[test]
-fn a_slow_writes_latency_is_broken_down_by_phase() {
-    for (others, disk_ms, replication_ms) in [(&[][..], 25, 0), (&[7], 10, 15)] {
-        let mut bench = Fixture::new(others);
-        bench.sample(5, 0, 1, 1, 1);
-        bench.sample(15, u64::MAX, 1, 1, 1);
-        // The request was queued until this point.
-        bench.sample(30, u64::MAX, 2, 0, 1);
-        bench.sample(40, u64::MAX, 2, 1, 1);
-        bench.sample(55, u64::MAX, 2, 1, 2);
-        bench.put(55);
-        let found = bench.slow();
-        let [request] = &found[..] else { panic!("{found:?}") };
-        assert_eq!((&*request.key, request.method.name()), (&b"k"[..], "Put"));
-        assert_eq!((request.took, request.request_bytes), (Duration::from_millis(45), 6));
-        let ms = Duration::from_millis;
-        let (queue, disk, replication) = (ms(20), ms(disk_ms), ms(replication_ms));
-        assert_eq!(request.parts, Parts { queue, disk, replication, ..Parts::default() });
+fn a_slow_write_is_counted_by_its_longest_wait() {
+    let mut bench = Fixture::new();
+    bench.sample(5, 1, 1);
+    // The request was queued until this point.
+    bench.sample(30, 2, 0);
+    bench.sample(400, 2, 1);
+    bench.put(400);
+    let found = bench.slow();
+    let [request] = &found[..] else { panic!("{found:?}") };
+    assert_eq!((&*request.key, request.method.name()), (&b"k"[..], "Put"));
+    let ms = Duration::from_millis;
+    assert_eq!((request.took, request.request_bytes), (ms(390), 6));
+    assert_eq!((request.waits[Wait::Core], request.waits[Wait::Disk]), (ms(20), ms(370)));
+    let counts = Wait::ALL.map(|wait| bench.core.slow_requests[wait as usize].get());
+    assert_eq!(counts, Wait::ALL.map(|wait| u64::from(wait == Wait::Disk)));
+}
+
+#[test]
+fn a_call_that_exceeds_its_share_waits_for_memory() {
+    let bench = Fixture::new();
+    let account = TestMemory::new(1 << 20, Duration::MAX).account();
+    let mut cx = Context::from_waker(std::task::Waker::noop());
+    let mut held = Vec::new();
+    while let Poll::Ready(more) = std::pin::pin!(account.reserve(1 << 10)).poll(&mut cx) {
+        held.push(more);
     }
+    let caller = Caller { memory: account.clone(), ..Caller::default() };
+    let call = Call { arrived: Some(bench.began), ..Call::new(Method::Range, caller) };
+    let request = pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+    let receive = async |_| Ok(Bytes::from(request));
+    let mut call = Box::pin(Rc::clone(&bench.world.api).unary(call, receive));
+    assert!(call.as_mut().poll(&mut cx).is_pending());
+    hold_fault(2 * slow_requests::DURATION_MIN);
+    drop(call);
+    let found = bench.slow();
+    let [request] = &found[..] else { panic!("{found:?}") };
+    assert_eq!(request.waits[Wait::Memory], request.took);
 }
 
 #[test]
 fn fast_requests_are_only_counted_and_very_slow_ones_are_logged() {
     LOGGED.take();
-    let mut bench = Fixture::new(&[]);
+    let mut bench = Fixture::new();
     let put = Method::Put as usize;
     bench.put(10);
     assert_eq!((bench.slow().len(), bench.core.durations.calls[put].latency.count()), (0, 1));
@@ -143,7 +163,7 @@ fn fast_requests_are_only_counted_and_very_slow_ones_are_logged() {
 
 #[test]
 fn a_cancelled_request_is_recorded() {
-    let bench = Fixture::new(&[]);
+    let bench = Fixture::new();
     for method in [Method::Put, Method::Lock] {
         let call = Call { arrived: Some(bench.began), ..Call::new(method, Caller::default()) };
         let request = pb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
@@ -163,7 +183,7 @@ fn a_cancelled_request_is_recorded() {
 
 #[test]
 fn slow_requests_can_be_filtered_by_time() {
-    let mut bench = Fixture::new(&[]);
+    let mut bench = Fixture::new();
     // From 90 to 60 seconds ago.
     bench.began -= Duration::from_secs(90);
     bench.put(30_000);
