@@ -35,7 +35,8 @@ fn sink(capacity_bytes: usize) -> MemorySink {
 }
 
 fn build(store: &Store, settings: &ValueSettings, memory: &mut MemorySink) -> Contents {
-    let layers = [&**store.frozen().expect("frozen")];
+    let frozen = store.frozen();
+    let layers = [&*frozen[0]];
     Build::new(None, &layers, Revision::ZERO, settings).run(memory).expect("in memory")
 }
 

@@ -40,9 +40,6 @@ use super::shared::{Event, Shared};
 use crate::background::worker::Background;
 use crate::standby;
 
-/// Approximate bytes of keys and values sent per turn during a range move.
-const CHUNK_BYTES: usize = 256 << 10;
-
 /// Limit on a watch stream's unsent bytes. Above it, the stream's watchers drop their queues and
 /// catch up from history.
 const WATCH_WAITING_BYTES_MAX: usize = 4 << 20;
@@ -181,7 +178,6 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
         checkpoint_bytes: shared.config.checkpoint_wal_bytes,
         scales_wal_limit: shared.config.scales_wal_limit,
         memory,
-        chunk_bytes: CHUNK_BYTES,
         raft_tick_ms: u64::try_from(shared.config.election.as_millis() / 10).expect("at most 50 s"),
         hub: HubConfig {
             cluster_id: cluster,

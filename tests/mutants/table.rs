@@ -205,19 +205,15 @@ pub const MUTANTS: &[Mutant] = &[
         name: "watchers do not move with their keys",
         rule: "R10",
         file: "crates/engine/src/shard/mod.rs",
-        replace: "self.registry.import(moving.watchers);",
+        replace: "self.registry.import(moved.watchers);",
         with: "",
     },
     Mutant {
         name: "lease bindings do not move with their keys",
         rule: "R10",
         file: "crates/engine/src/shard/mod.rs",
-        replace: "self.attached.insert(binding);
-        }
-        self.store.import",
-        with: "drop(binding);
-        }
-        self.store.import",
+        replace: "self.attached.import(moved.leases);",
+        with: "",
     },
     Mutant {
         name: "newly releasable events wait for an unrelated turn",
@@ -345,14 +341,14 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a checkpoint omits the writes of its own revision",
         rule: "R13",
-        file: "crates/store/src/mvcc/freeze.rs",
+        file: "crates/store/src/mvcc/sealed.rs",
         replace: "while let Some(popped) = self.active.pop_above(at) {",
         with: "while let Some(popped) = self.active.pop_above(Revision(at.0 - 1)) {",
     },
     Mutant {
         name: "a checkpoint contains a version above its revision",
         rule: "R13",
-        file: "crates/store/src/mvcc/freeze.rs",
+        file: "crates/store/src/mvcc/sealed.rs",
         replace: "while let Some(popped) = self.active.pop_above(at) {",
         with: "while let Some(popped) = self.active.pop_above(at.next()) {",
     },
@@ -380,9 +376,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "shards do not learn their new ranges after a move",
         rule: "R10",
-        file: "crates/engine/src/engine/moves/steps.rs",
-        replace: "state.shard.own(self.control.map.of_lane(lane).collect());",
-        with: "",
+        file: "crates/engine/src/shard/mod.rs",
+        replace: "self.store.own(owned);\n        self.attached.import",
+        with: "self.attached.import",
     },
     Mutant {
         name: "a lease's keys are listed before it is latched in all shards",
@@ -452,11 +448,11 @@ pub const MUTANTS: &[Mutant] = &[
         with: "read.began.map_version != digest_basis(core).map_version",
     },
     Mutant {
-        name: "garbage collection runs in a range that is being moved",
+        name: "a shard adopts a leased key that has since lost its lease",
         rule: "R10",
-        file: "crates/engine/src/engine/control/gc.rs",
-        replace: "if state.is_sending() {",
-        with: "if false {",
+        file: "crates/store/src/lease/index.rs",
+        replace: "if has_lease(store, key, lease) {",
+        with: "if true {",
     },
     Mutant {
         name: "an epoch resumes before the logs are replayed",

@@ -61,11 +61,11 @@ pub const SINGLE: &[Mutant] = &[
         with: "synced_at.is_none_or(|at| at <= self.watermark)",
     },
     Mutant {
-        name: "the part of a watcher that stays behind in a move loses its previous values",
+        name: "a watcher that is adopted after a move loses its previous values",
         rule: "R10",
         file: "crates/store/src/watch/registry.rs",
-        replace: "self.add(watcher, part, prev_kv)",
-        with: "self.add(watcher, part, false)",
+        replace: "self.add(watcher, range, *prev_kv)",
+        with: "self.add(watcher, range, *prev_kv && false)",
     },
     Mutant {
         name: "a watcher of a shard's last changed key misses a large revision",

@@ -28,8 +28,6 @@ pub(super) struct Sizes {
     pub(super) cores_max: u16,
     pub(super) limits: Limits,
     pub(super) hub: HubConfig,
-    /// Chunk size for range moves.
-    pub(super) chunk_bytes: usize,
     pub(super) auto_compaction: Option<Retention>,
     /// Whether each start draws a leader priority.
     pub(super) has_priorities: bool,
@@ -74,7 +72,6 @@ impl Sizes {
             cores_max,
             limits: draw_limits(draws),
             hub,
-            chunk_bytes: limit(draws, "move_chunk_bytes", [50, 200, 256 << 10]),
             has_priorities: draws.flag("priorities", 15),
             auto_compaction: match (period_ms, revisions) {
                 (0, 0) => None,
@@ -117,7 +114,6 @@ impl Sizes {
             cores_max: 3,
             limits: Limits::SMALL,
             hub: HUB,
-            chunk_bytes: 200,
             auto_compaction: None,
             has_priorities: false,
             log_bytes,
@@ -140,7 +136,6 @@ impl Sizes {
             cores_max: cores,
             limits,
             hub: HubConfig::default(),
-            chunk_bytes: 256 << 10,
             auto_compaction: None,
             has_priorities: false,
             log_bytes: 1 << 30,
@@ -212,6 +207,7 @@ fn draw_limits(draws: &mut Draws) -> Limits {
         applying_ms: tiny.applying_ms, 1000;
         history_events: tiny.history_events, 6;
         copied_key_bytes: tiny.copied_key_bytes, 1;
+        adopted_entries: tiny.adopted_entries, 2;
         lease_keys: tiny.lease_keys, 5;
         lease_key_bytes: 2, tiny.lease_key_bytes;
         lease_batch_keys: tiny.lease_batch_keys, 4;

@@ -17,6 +17,7 @@ use cored_engine::{
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 use cored_store::mvcc::ValueRead;
+use cored_store::probe;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
 use cored_wal::testing::{Crash, FaultRates, MemoryDisk, Pace};
@@ -74,6 +75,10 @@ pub(super) struct Core {
     pub(super) turns: u64,
     /// The number of messages received from other cores.
     pub(super) messages: u64,
+    /// The entries of the store that this turn has visited, and the most that any turn has; see
+    /// [`probe::visit_entries`].
+    turn_entries: u64,
+    pub(super) turn_entries_max: u64,
 }
 
 impl Core {
@@ -120,6 +125,7 @@ impl Core {
             self.inputs.push_back(input);
             self.persisted = Some(turn);
         }
+        let entries = probe::visited_entries();
         match self.phase {
             Phase::Resting => {
                 if self.wants_turn() {
@@ -137,10 +143,13 @@ impl Core {
                 while let Some(input) = self.inputs.pop_front() {
                     self.engine.step(input, now_ms, &mut self.fx);
                 }
+                self.turn_entries = probe::visited_entries() - entries;
                 self.phase = Phase::Stepped;
             }
             Phase::Stepped => {
                 self.engine.flush(now_ms, &mut self.fx);
+                self.turn_entries += probe::visited_entries() - entries;
+                self.turn_entries_max = self.turn_entries_max.max(self.turn_entries);
                 self.engine.check();
                 self.phase = Phase::Acting;
                 self.mesh.extend(self.fx.mesh.drain(..));
@@ -366,7 +375,6 @@ impl Member {
             checkpoint_bytes: self.sizes.log_bytes,
             scales_wal_limit: true,
             memory: Memory::ample(self.sizes.memory_bytes),
-            chunk_bytes: self.sizes.chunk_bytes,
             raft_tick_ms: self.raft_tick_ms,
             priority: self.priority,
             hub: self.sizes.hub,
@@ -399,6 +407,8 @@ impl Member {
                 timed_requests: 0,
                 turns: 0,
                 messages: 0,
+                turn_entries: 0,
+                turn_entries_max: 0,
             })
             .collect();
         self.cores[0].inputs.push_back(Input::DirectoryId { member, directory_id });

@@ -2,8 +2,8 @@
 //! change them.
 //!
 //! **Invariants.** Everything here is synchronous and deterministic: the same calls in the same
-//! order give the same bytes on every member. Threads share frozen layers and checkpoints, whose
-//! versions are immutable, and the cache of values, on which no result depends. They also share a
+//! order give the same bytes on every member. Threads share checkpoints and sealed layers and
+//! indexes, which are immutable, and the cache of values, on which no result depends. They also share a
 //! checkpoint's repair state and a few counters, such as the meters in `tenants`. All other data
 //! belongs to one thread.
 //!
@@ -21,7 +21,7 @@
 //! cluster         member names, URLs and IDs         message_fields  encodings in peer messages
 //! tenants         limits per user and prefix         probe    marks rare branches for tests
 //! work            measures the work of a request     standby  what a standby knows of its source
-//! pool            divides memory between clients
+//! pool            divides memory between clients     moved    indexes that follow a range move
 //! ```
 //!
 //! `mvcc` uses `unsafe` in two places, both for performance: `ThinBytes`, a byte string behind a
@@ -34,6 +34,7 @@ pub mod format_version;
 pub mod lease;
 pub mod limits;
 mod message_fields;
+pub mod moved;
 pub mod mvcc;
 pub mod pool;
 pub mod probe;

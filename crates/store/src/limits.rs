@@ -34,6 +34,9 @@ pub struct Limits {
     /// [`AttachedKeys`](crate::lease::AttachedKeys) keeps its own copy of keys up to this length.
     /// Once a longer key is in a checkpoint, it refers to the bytes there instead.
     pub copied_key_bytes: usize,
+    /// Limit on the leased keys or watchers that a shard [adopts](crate::moved) in one turn after a
+    /// range move. That many take about half a millisecond.
+    pub adopted_entries: usize,
     /// Soft limit on the keys of one lease that one operation deletes. Deleting a million in one
     /// turn took 2.5 s, which caused an election.
     pub lease_keys: usize,
@@ -100,6 +103,7 @@ impl Limits {
         txn_read_bytes: 64 << 20,
         history_events: 2048,
         copied_key_bytes: 256,
+        adopted_entries: 256,
         lease_keys: 100_000,
         lease_key_bytes: 16 << 20,
         lease_batch_keys: 512,
@@ -131,6 +135,7 @@ impl Limits {
         txn_read_bytes: 1 << 20,
         history_events: 2,
         copied_key_bytes: 0,
+        adopted_entries: 1,
         lease_keys: 3,
         lease_key_bytes: 128 << 10,
         lease_batch_keys: 2,

@@ -4,12 +4,13 @@
 //!
 //! A probe never affects the code around it, and a build without debug assertions has none.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 thread_local! {
     /// The probes reached since the last call of [`take`]. `None` until `take` is first called,
     /// which turns recording on.
     static REACHED: RefCell<Option<Vec<&'static str>>> = const { RefCell::new(None) };
+    static ENTRIES: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Marks a rare branch. `name` must be a string literal, because the simulation's build script
@@ -37,4 +38,18 @@ pub fn probe_if(name: &'static str, holds: bool) {
 /// probes before its first call.
 pub fn take() -> Vec<&'static str> {
     REACHED.replace(Some(Vec::new())).unwrap_or_default()
+}
+
+/// Counts work on `count` entries of a structure that grows with the store: versions,
+/// leased keys or watchers. The simulation checks that no turn has more than a fixed amount of it.
+#[inline]
+pub fn visit_entries(count: usize) {
+    if cfg!(debug_assertions) {
+        ENTRIES.set(ENTRIES.get() + count as u64);
+    }
+}
+
+/// The total of this thread's calls of [`visit_entries`].
+pub fn visited_entries() -> u64 {
+    ENTRIES.get()
 }

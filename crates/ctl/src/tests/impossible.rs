@@ -167,7 +167,7 @@ fn use_store(data_dir: &Path) {
         compacted: at,
         cuts: manifest.cuts.into(),
         control: manifest.control,
-        layers: store.frozen().cloned().into_iter().collect(),
+        layers: store.frozen(),
         checkpoint: Some(checkpoint),
         defragments_through: Some(1),
     };

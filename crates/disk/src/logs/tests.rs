@@ -40,7 +40,6 @@ fn core_logs(logs: Logs<DirectDisk>) -> impl Iterator<Item = CoreLog<DirectDisk>
         checkpoint_bytes: 0,
         scales_wal_limit: false,
         memory: cored_engine::Memory::ample(0),
-        chunk_bytes: 0,
         raft_tick_ms: 0,
         hub: Default::default(),
         priority: cored_engine::lane::DEFAULT_PRIORITY,

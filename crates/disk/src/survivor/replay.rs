@@ -36,7 +36,6 @@ pub(super) fn freeze<D: Disk>(
         checkpoint_bytes: u64::MAX,
         scales_wal_limit: false,
         memory: Memory::ample(u64::MAX),
-        chunk_bytes: usize::MAX,
         raft_tick_ms: 100,
         hub: HubConfig::default(),
         priority: cored_engine::lane::DEFAULT_PRIORITY,

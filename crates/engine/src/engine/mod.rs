@@ -126,8 +126,6 @@ pub struct Engine {
     log: LogWriter,
     growth: GrowthMeter,
     reports: Reports,
-    /// Approximate chunk size for range moves.
-    chunk_bytes: usize,
     timers: Timers,
     /// The leader keeps entries for unresponsive members only while all lanes' entries in memory
     /// take at most this many bytes.
@@ -197,7 +195,6 @@ impl Engine {
             log: LogWriter::new(members_version),
             growth: GrowthMeter::new(if is_coordinator { setup.log_bytes } else { 0 }),
             reports: Reports::default(),
-            chunk_bytes: settings.chunk_bytes,
             timers: Timers::new(settings.raft_tick_ms),
             kept_bytes_max: settings.checkpoint_bytes.min(settings.memory.versions_bytes_max) / 2,
             copied_bytes_max: settings.memory.versions_bytes_max,
@@ -431,9 +428,9 @@ impl Engine {
         &self.core.control
     }
 
-    /// This core's shards, except those in a range move. For the simulation.
+    /// This core's shards, except one that waits for a range. For the simulation.
     pub fn settled_shards(&self) -> impl Iterator<Item = (LaneId, &Shard)> {
-        let settled = self.core.lanes.iter().filter(|state| state.moving.is_none());
+        let settled = self.core.lanes.iter().filter(|state| state.arriving.is_none());
         settled.map(|state| (state.lane(), &state.shard))
     }
 
@@ -553,10 +550,9 @@ impl Engine {
 
     /// Advances long-running work by one bounded step, so that turns stay short.
     fn continue_incremental_work(&mut self, fx: &mut Effects) {
-        self.core.send_chunk(self.chunk_bytes, fx);
         self.drain_work(fx);
         checkpoint::steps::evict_entries(&mut self.core);
-        checkpoint::steps::share_leased_keys(&mut self.core);
+        self.core.update_indexes();
         members::report_caught_up(&mut self.core, fx);
         self.start_throttled(fx);
         self.transactions.proceed(&mut self.core, fx);

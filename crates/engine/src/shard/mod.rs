@@ -17,15 +17,12 @@ use std::sync::Arc;
 use cored_store::lease;
 use cored_store::limits::Limits;
 use cored_store::mvcc::checkpoint::Checkpoint;
-use cored_store::mvcc::{HeldValues, KeyChunk, MissingValues, ReplacedLayers, Store};
+use cored_store::mvcc::{HeldValues, MissingValues, MovedLayers, ReplacedLayers, Store};
 use cored_store::tenants::Tenants;
 use cored_store::types::{KeyRange, LeaseId, Revision};
-use cored_store::watch::{Registry, WatcherRange};
+use cored_store::watch::{MovedWatchers, Registry};
 
 use crate::route::load::Sampler;
-
-/// Maximum number of leased keys in one chunk of a range move.
-const LEASES_MAX: usize = 1024;
 
 /// The keys of one lane, with their leases and watchers.
 #[derive(Debug, Default)]
@@ -51,15 +48,12 @@ struct KeyBounds {
     highest: Vec<u8>,
 }
 
-/// A bounded chunk of a range that is moving to another shard.
+/// What the new owner of a range needs. It refers to immutable data, and holds no copies.
 #[derive(Debug)]
-pub struct MoveChunk {
-    /// Keys with all their in-memory versions.
-    pub chunk: KeyChunk,
-    /// Keys and their leases, including keys whose versions are in the checkpoint.
-    pub leases: Vec<lease::Binding>,
-    /// The range's watchers, in the first chunk only.
-    pub watchers: Vec<WatcherRange>,
+pub struct MovedKeys {
+    pub layers: MovedLayers,
+    leases: lease::MovedBindings,
+    watchers: MovedWatchers,
 }
 
 impl Shard {
@@ -116,8 +110,13 @@ impl Shard {
     }
 
     /// This shard's keys attached to `lease`, in order.
+    pub fn attached_keys(&self, lease: LeaseId) -> impl Iterator<Item = &lease::AttachedKey> {
+        self.attached.keys(&self.store, lease)
+    }
+
+    /// Like [`Shard::attached_keys`], as a list.
     pub fn keys_of(&self, lease: LeaseId) -> Vec<bytes::Bytes> {
-        self.attached.keys(lease).map(lease::AttachedKey::to_bytes).collect()
+        self.attached_keys(lease).map(lease::AttachedKey::to_bytes).collect()
     }
 
     /// The keys attached to `lease` as of revision `at`. Keys changed since then are looked up in
@@ -151,24 +150,43 @@ impl Shard {
         self.sampler.operations()
     }
 
-    /// Removes the next chunk of the keys in `range`, and all of the range's watchers, to move them
-    /// to another shard. Also returns whether this was the last chunk. Checkpointed versions do not
-    /// move, since the new owner reads them in place.
-    pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> (MoveChunk, bool) {
-        let chunk = self.store.export(range, max_bytes);
-        let (leases, took_all_leases) = self.attached.take(range, LEASES_MAX);
-        let watchers = self.registry.export(range);
-        let is_last = took_all_leases && self.store.first_key(range).is_none();
-        (MoveChunk { chunk, leases, watchers }, is_last)
+    /// Gives up `range`, and keeps the ranges `owned`. `at` is the core's revision, above which the
+    /// range must have no version. The cost does not depend on what the range holds.
+    pub fn export(&mut self, range: &KeyRange, at: Revision, owned: Vec<KeyRange>) -> MovedKeys {
+        let layers = self.store.export(range, at);
+        self.store.own(owned);
+        MovedKeys {
+            layers,
+            leases: self.attached.export(range),
+            watchers: self.registry.export(range),
+        }
     }
 
-    /// Adds a chunk exported by another shard.
-    pub fn import(&mut self, moving: MoveChunk) {
-        for binding in moving.leases {
-            self.attached.insert(binding);
+    /// Takes over a range that another shard has exported. `owned` includes that range.
+    pub fn import(&mut self, moved: MovedKeys, owned: Vec<KeyRange>) {
+        self.store.import(moved.layers);
+        self.store.own(owned);
+        self.attached.import(moved.leases);
+        self.registry.import(moved.watchers);
+    }
+
+    /// Whether [`Shard::update_indexes`] has work.
+    pub fn has_index_updates(&self) -> bool {
+        self.registry.is_adopting() || self.attached.is_adopting() || self.attached.has_unshared()
+    }
+
+    /// Does a bounded step of the work that follows a range move or a swap. After a move, it
+    /// [adopts](cored_store::moved) watchers and leased keys. After a swap, it replaces the lease
+    /// index's copies of long keys by references into the checkpoint, to save memory.
+    pub fn update_indexes(&mut self) {
+        if self.registry.is_adopting() {
+            self.registry.adopt(self.limits.adopted_entries);
+        } else if self.attached.is_adopting() {
+            self.attached.adopt(&self.store, self.limits.adopted_entries);
+        } else {
+            let find = |key: &[u8]| self.store.checkpoint()?.held_key(key);
+            self.attached.share(self.limits.copied_key_bytes, find);
         }
-        self.store.import(moving.chunk);
-        self.registry.import(moving.watchers);
     }
 
     /// Initializes the shard with the ranges `owned` and an optional checkpoint.
@@ -176,7 +194,7 @@ impl Shard {
     /// # Panics
     /// If anything was applied before.
     pub fn begin(&mut self, owned: Vec<KeyRange>, checkpoint: Option<&Arc<Checkpoint>>) {
-        self.own(owned);
+        self.store.own(owned);
         if let Some(checkpoint) = checkpoint {
             self.store.set_checkpoint(Arc::clone(checkpoint));
         }
@@ -197,28 +215,15 @@ impl Shard {
         });
     }
 
-    /// Saves memory in the lease index: replaces its copies of the next few long keys by references
-    /// into the checkpoint. Called repeatedly after [`Shard::swap`]; see
-    /// [`lease::AttachedKeys::share`].
-    pub fn share_leased_keys(&mut self) {
-        self.attached
-            .share(self.limits.copied_key_bytes, |key| self.store.checkpoint()?.held_key(key));
-    }
-
-    /// Sets the key ranges that this shard owns under the latest range map.
-    pub fn own(&mut self, ranges: Vec<KeyRange>) {
-        self.store.own(ranges);
-    }
-
     /// Freezes all versions up to `at` for a checkpoint; see [`Store::freeze`].
     pub fn freeze(&mut self, at: Revision) {
         self.store.freeze(at);
     }
 
-    /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
+    /// Replaces the frozen layers and the old checkpoint with the new one; see [`Store::swap`].
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
         // The lease index refers to long keys inside the old checkpoint's blocks, which keeps those
-        // blocks in memory. `share_leased_keys` must therefore visit the keys again.
+        // blocks in memory. `update_indexes` must therefore visit the keys again.
         //
         // A new checkpoint can be swapped in by steps, in key order. It is *partial* until the last
         // step. A partial one replaces only blocks from `earlier.merged_end()` on, where the

@@ -284,7 +284,7 @@ fn new_checkpoint() -> Arc<Checkpoint> {
 
 fn take_checkpoint(shard: &mut Shard, at: i64) -> Arc<Checkpoint> {
     shard.freeze(Revision(at));
-    let frozen = shard.store().frozen().expect("just frozen").clone();
+    let frozen = shard.store().frozen().remove(0);
     let mut file = MemorySink::new(1);
     let checkpoint = shard.store().checkpoint().map(|checkpoint| &**checkpoint);
     let settings = ValueSettings::default();
@@ -344,8 +344,8 @@ fn long_leased_keys_use_the_bytes_of_the_latest_checkpoint() {
     assert_eq!(shared(&shard, &old), 3);
     let new = take_checkpoint(&mut shard, 57);
     put(&mut shard, 58, "later", 1, 9);
-    while shard.attached().has_unshared() {
-        shard.share_leased_keys();
+    while shard.has_index_updates() {
+        shard.update_indexes();
     }
     assert_eq!((shared(&shard, &new), shard.keys_of(LeaseId(9)).len()), (53, 54));
     assert_eq!(Arc::strong_count(&old), 1, "its disk space can be freed");
@@ -360,14 +360,17 @@ fn a_range_move_transfers_the_leases_of_checkpointed_keys() {
     to.begin(Vec::new(), Some(&checkpoint));
     to.load_leases();
     put(&mut from, 8, "e", 2, 9);
-    let (moving, last) = from.export(&from_letter("d"), 1 << 20);
-    assert!(last);
-    assert_eq!(moving.leases.len(), 3, "d, f and what is in memory");
-    from.own(vec![to_letter("d")]);
-    to.own(vec![from_letter("d")]);
-    to.import(moving);
-    assert_eq!(from.keys_of(LeaseId(9)), ["b"]);
-    assert_eq!(to.keys_of(LeaseId(9)), ["d", "e", "f"]);
+    let moved = from.export(&from_letter("d"), Revision(8), vec![to_letter("d")]);
+    to.import(moved, vec![from_letter("d")]);
+    loop {
+        assert_eq!(from.keys_of(LeaseId(9)), ["b"]);
+        assert_eq!(to.keys_of(LeaseId(9)), ["d", "e", "f"]);
+        if !from.has_index_updates() && !to.has_index_updates() {
+            break;
+        }
+        from.update_indexes();
+        to.update_indexes();
+    }
     let keys = |shard: &Shard| shard.store().count(&KeyRange::all(), None);
     assert_eq!((keys(&from), keys(&to)), (3, 3));
     assert_eq!(to.store().latest(b"e").map(|v| v.version), Some(2));

@@ -125,7 +125,6 @@ impl Member {
                     checkpoint_bytes: 1 << 30,
                     scales_wal_limit: false,
                     memory: cored_engine::Memory::ample(1 << 30),
-                    chunk_bytes: 1 << 20,
                     raft_tick_ms: 100,
                     hub: HubConfig { member_id: self.id, ..HUB },
                     priority: self.priority,

@@ -18,7 +18,7 @@ const HIDDEN_FIELDS: &str = "allowance checkpoint client data directory_ids drop
                              layers limits loads op permit replicated session";
 
 /// Types that are too bulky to show.
-const HIDDEN_TYPES: &str = "MoveChunk TxnReads";
+const HIDDEN_TYPES: &str = "MovedKeys TxnReads";
 
 /// Types that are shown without their name.
 const ANONYMOUS: &str = "Claim CommittedEntry Cut Epoch RecordToApply RemoteOrigin Write";

@@ -13,6 +13,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::limits::Limits;
+use crate::moved::{self, SealedPart};
+use crate::mvcc::Store;
+use crate::probe::visit_entries;
 use crate::types::{KeyRange, LeaseId};
 
 /// The budget of one call to [`AttachedKeys::share`], in steps. Visiting a key costs one step.
@@ -22,6 +25,9 @@ const SHARE_STEPS: usize = 4096;
 
 /// What a key takes in both trees, and for its reference count.
 const ENTRY_BYTES: usize = 96;
+
+/// Looking up this many bytes of a key costs as much as looking up another short key.
+const BYTES_PER_ENTRY: usize = 256;
 
 /// A key and its lease.
 pub type Binding = (AttachedKey, LeaseId);
@@ -97,15 +103,32 @@ impl Eq for AttachedKey {}
 /// [store](crate::mvcc::Store). Both directions point to the same bytes of each key. A long key is
 /// [shared](AttachedKeys::share) once it is in a checkpoint.
 ///
-/// Invariant: `keys` and `leases` hold the same pairs, so a key has at most one lease.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// After a range move, some pairs are only in [sealed](crate::moved) indexes. Such a pair counts
+/// only if the key's latest version still has that lease, so writes need not look there.
+#[derive(Debug, Default)]
 pub struct AttachedKeys {
+    own: Bindings,
+    /// The pairs that are not adopted yet.
+    sealed: Vec<SealedPart<Arc<Bindings>>>,
+    /// A sealed index that no shard reads any more, and that is being freed.
+    unused: Option<Bindings>,
+    /// The memory of the index that this shard has sealed, until the adoption is complete.
+    sealed_bytes: u64,
+    /// The key at which [`AttachedKeys::share`] continues, or `None` once it has visited all keys.
+    unshared: Option<AttachedKey>,
+}
+
+/// The leased keys of a moving range.
+#[derive(Debug)]
+pub struct MovedBindings(Vec<SealedPart<Arc<Bindings>>>);
+
+/// Invariant: `keys` and `leases` hold the same pairs, so a key has at most one lease.
+#[derive(Debug, Default)]
+struct Bindings {
     /// One set for all leases, because many leases have a single key, and a set per lease would
     /// allocate a whole B-tree node for it.
     keys: BTreeSet<(LeaseId, AttachedKey)>,
     leases: BTreeMap<AttachedKey, LeaseId>,
-    /// The key at which [`AttachedKeys::share`] continues, or `None` once it has visited all keys.
-    unshared: Option<AttachedKey>,
     /// The sum of [`key_bytes`] over all keys.
     memory_bytes: u64,
 }
@@ -116,10 +139,14 @@ fn key_bytes(key: &[u8]) -> u64 {
     (ENTRY_BYTES + if is_long { size_of::<Bytes>() } else { key.len() }) as u64
 }
 
-impl AttachedKeys {
-    /// Detaches `key` from its previous lease and attaches it to `lease`, if any. O(log keys).
-    pub fn bind(&mut self, key: &[u8], lease: LeaseId) {
-        let before = self.lease(key);
+fn has_lease(store: &Store, key: &[u8], lease: LeaseId) -> bool {
+    store.latest(key).is_some_and(|version| version.lease == lease)
+}
+
+impl Bindings {
+    fn bind(&mut self, key: &[u8], lease: LeaseId) {
+        visit_entries(1);
+        let before = self.leases.get(key).copied().unwrap_or(LeaseId::NONE);
         if before == lease {
             return;
         }
@@ -133,9 +160,7 @@ impl AttachedKeys {
         }
     }
 
-    /// Like [`AttachedKeys::bind`], but keeps the given bytes instead of a copy. `lease` must not
-    /// be `LeaseId::NONE`.
-    pub fn insert(&mut self, (key, lease): Binding) {
+    fn insert(&mut self, (key, lease): Binding) {
         self.bind(&key, LeaseId::NONE);
         self.attach(key, lease);
     }
@@ -146,6 +171,39 @@ impl AttachedKeys {
         self.keys.insert((lease, key.clone()));
         let previous = self.leases.insert(key, lease);
         debug_assert!(previous.is_none(), "a key is attached to two leases");
+    }
+
+    /// The pairs of `lease` (of all leases if `None`) from the key `start` on, in key order.
+    fn iter<'a>(
+        &'a self,
+        lease: Option<LeaseId>,
+        start: &[u8],
+    ) -> Box<dyn Iterator<Item = (&'a AttachedKey, LeaseId)> + 'a> {
+        let Some(lease) = lease else {
+            let later = self.leases.range::<[u8], _>((Included(start), Unbounded));
+            return Box::new(later.map(|(key, lease)| (key, *lease)));
+        };
+        let later = self.keys.range((lease, AttachedKey::Copied(start.into()))..);
+        Box::new(later.take_while(move |(id, _)| *id == lease).map(|(id, key)| (key, *id)))
+    }
+}
+
+impl Drop for Bindings {
+    fn drop(&mut self) {
+        visit_entries(self.leases.len());
+    }
+}
+
+impl AttachedKeys {
+    /// Detaches `key` from its previous lease and attaches it to `lease`, if any. O(log keys).
+    pub fn bind(&mut self, key: &[u8], lease: LeaseId) {
+        self.own.bind(key, lease);
+    }
+
+    /// Like [`AttachedKeys::bind`], but keeps the given bytes instead of a copy. `lease` must not
+    /// be `LeaseId::NONE`.
+    pub fn insert(&mut self, binding: Binding) {
+        self.own.insert(binding);
     }
 
     /// Called when a new checkpoint has replaced the blocks of the keys at and after `from`.
@@ -169,14 +227,14 @@ impl AttachedKeys {
         let Some(from) = self.unshared.take() else { return };
         let mut steps = 0;
         let mut shared = Vec::new();
-        for (key, &lease) in self.leases.range(from..) {
+        for (key, &lease) in self.own.leases.range(from..) {
             if steps >= SHARE_STEPS {
                 self.unshared = Some(key.clone());
                 break;
             }
             steps += 1;
             if key.len() > copied_bytes_max {
-                steps += 256.max(key.len() / 256);
+                steps += 256.max(key.len() / BYTES_PER_ENTRY);
                 if let Some(bytes) = find(key) {
                     shared.push((AttachedKey::shared(bytes), lease));
                 }
@@ -187,53 +245,98 @@ impl AttachedKeys {
         }
     }
 
+    /// Whether the shard certainly has no leased key.
     pub fn is_empty(&self) -> bool {
-        self.leases.is_empty()
+        self.own.leases.is_empty() && self.sealed.is_empty()
     }
 
+    /// The copies that exist during an adoption are not counted.
     pub fn memory_bytes(&self) -> u64 {
-        self.memory_bytes
+        self.own.memory_bytes.max(self.sealed_bytes)
     }
 
-    pub fn lease(&self, key: &[u8]) -> LeaseId {
-        self.leases.get(key).copied().unwrap_or(LeaseId::NONE)
+    /// The keys attached to `lease`, in key order. `store` is the shard's.
+    pub fn keys<'a>(
+        &'a self,
+        store: &'a Store,
+        lease: LeaseId,
+    ) -> impl Iterator<Item = &'a AttachedKey> {
+        self.keys_from(store, Some(lease), &[])
     }
 
-    /// The keys attached to `lease`, in key order.
-    pub fn keys(&self, lease: LeaseId) -> impl Iterator<Item = &AttachedKey> {
-        self.keys_from(lease, Arc::default())
-    }
-
-    fn keys_from(&self, lease: LeaseId, start: Arc<[u8]>) -> impl Iterator<Item = &AttachedKey> {
-        let later = self.keys.range((lease, AttachedKey::Copied(start))..);
-        later.take_while(move |(id, _)| *id == lease).map(|(_, key)| key)
-    }
-
-    /// The first key from `start` on that is attached to `lease` (to any lease if `None`).
-    /// O(log keys).
-    pub(super) fn first_from(&self, lease: Option<LeaseId>, start: &[u8]) -> Option<&AttachedKey> {
-        match lease {
-            None => {
-                let mut later = self.leases.range::<[u8], _>((Included(start), Unbounded));
-                later.next().map(|(key, _)| key)
+    /// The keys from `start` on that are attached to `lease` (to any lease if `None`), in key order.
+    pub(super) fn keys_from<'a>(
+        &'a self,
+        store: &'a Store,
+        lease: Option<LeaseId>,
+        start: &[u8],
+    ) -> impl Iterator<Item = &'a AttachedKey> + use<'a> {
+        let mut own = self.own.iter(lease, start).map(|(key, _)| key).peekable();
+        let mut sealed = Vec::new();
+        for SealedPart { range, entries } in &self.sealed {
+            let pairs = entries.iter(lease, start.max(&range.start));
+            let pairs = pairs.take_while(|(key, _)| range.contains(key));
+            let valid = pairs.filter(|(key, lease)| has_lease(store, key, *lease));
+            sealed.push(valid.map(|(key, _)| key).peekable());
+        }
+        std::iter::from_fn(move || {
+            let next = sealed.iter_mut().filter_map(|keys| keys.peek().copied()).min();
+            let Some(next) = next else { return own.next() };
+            let first = own.next_if(|key| *key <= next).unwrap_or(next);
+            for keys in &mut sealed {
+                keys.next_if_eq(&first);
             }
-            Some(lease) => self.keys_from(lease, start.into()).next(),
-        }
+            Some(first)
+        })
     }
 
-    /// Removes and returns the first `max` bindings in `range`. The flag is true if none remain.
-    pub fn take(&mut self, range: &KeyRange, max: usize) -> (Vec<Binding>, bool) {
-        if range.is_empty() {
-            return (Vec::new(), true);
+    /// Gives up the keys in `range`, which must not be empty. O(log keys).
+    pub fn export(&mut self, range: &KeyRange) -> MovedBindings {
+        if self.own.leases.range::<[u8], _>(range.bounds()).next().is_some() {
+            self.sealed_bytes = self.memory_bytes();
+            let entries = Arc::new(std::mem::take(&mut self.own));
+            self.sealed.push(SealedPart { range: KeyRange::all(), entries });
         }
-        let mut inside = self.leases.range::<[u8], _>(range.bounds());
-        let taken = inside.by_ref().take(max).map(|(key, lease)| (key.clone(), *lease));
-        let taken: Vec<_> = taken.collect();
-        let is_done = inside.next().is_none();
-        for (key, _) in &taken {
-            self.bind(key, LeaseId::NONE);
+        MovedBindings(moved::cut(&mut self.sealed, range))
+    }
+
+    pub fn import(&mut self, moved: MovedBindings) {
+        self.sealed.extend(moved.0);
+    }
+
+    /// Whether [`AttachedKeys::adopt`] has work.
+    pub fn is_adopting(&self) -> bool {
+        !self.sealed.is_empty() || self.unused.is_some() || self.sealed_bytes > 0
+    }
+
+    /// Adopts or frees about `entries_max` sealed pairs. `store` is the shard's.
+    pub fn adopt(&mut self, store: &Store, entries_max: usize) {
+        if let Some(unused) = &mut self.unused {
+            for _ in 0..entries_max {
+                unused.keys.pop_first();
+                unused.leases.pop_first();
+            }
+            self.unused.take_if(|unused| unused.leases.is_empty());
+            return;
         }
-        (taken, is_done)
+        let Some(part) = self.sealed.last_mut() else {
+            self.sealed_bytes = 0;
+            return;
+        };
+        let mut spent = 0;
+        for (key, &lease) in part.entries.leases.range::<[u8], _>(part.range.bounds()) {
+            if spent >= entries_max {
+                part.range.start = key.to_vec();
+                return;
+            }
+            spent += 1 + key.len() / BYTES_PER_ENTRY;
+            if has_lease(store, key, lease) {
+                self.own.insert((key.clone(), lease));
+            }
+        }
+        self.unused = self.sealed.pop().and_then(|part| Arc::into_inner(part.entries));
+        // The adopted keys may refer to the blocks of an earlier checkpoint.
+        self.restart_sharing(&[]);
     }
 }
 
@@ -264,44 +367,69 @@ mod tests {
         assert_eq!(visited(&mut index), b"abc", "no pending key is skipped");
     }
 
+    fn keys(index: &AttachedKeys, store: &Store, lease: Option<LeaseId>) -> Vec<Bytes> {
+        index.keys_from(store, lease, &[]).map(AttachedKey::to_bytes).collect()
+    }
+
     #[test]
     fn keys_are_sorted_and_detaching_leaves_no_entries() {
         let (one, two) = (LeaseId(1), LeaseId(-2));
+        let store = Store::default();
         let mut index = AttachedKeys::default();
         ["b", "a", "c", "a"].iter().for_each(|key| index.bind(key.as_bytes(), one));
-        assert_eq!(index.keys(one).map(AttachedKey::to_bytes).collect::<Vec<_>>(), ["a", "b", "c"]);
+        assert_eq!(keys(&index, &store, Some(one)), ["a", "b", "c"]);
         index.bind(b"b", two);
-        assert_eq!(
-            index.keys(one).map(AttachedKey::to_bytes).collect::<Vec<_>>(),
-            ["a", "c"],
-            "a key has one lease"
-        );
-        assert_eq!([b"a", b"b", b"z"].map(|key| index.lease(key)), [one, two, LeaseId::NONE]);
+        assert_eq!(keys(&index, &store, Some(one)), ["a", "c"], "a key has one lease");
+        assert_eq!(keys(&index, &store, Some(two)), ["b"]);
 
         ["a", "c", "b", "never bound"]
             .iter()
             .for_each(|key| index.bind(key.as_bytes(), LeaseId::NONE));
-        assert_eq!(index, AttachedKeys::default());
+        assert!(index.is_empty() && index.own.keys.is_empty() && index.memory_bytes() == 0);
     }
 
     #[test]
-    fn bindings_in_a_range_are_removed_in_batches() {
-        let mut index = AttachedKeys::default();
-        for (n, key) in ["a", "b", "c", "d", "e"].iter().enumerate() {
-            index.bind(key.as_bytes(), LeaseId(1 + n as i64 % 2));
+    fn two_shards_list_their_keys_at_any_point_of_an_adoption() {
+        let mut random = cored_random::Random::new(3);
+        let mut store = Store::default();
+        let mut shards = [AttachedKeys::default(), AttachedKeys::default()];
+        // The shard and the lease of each key.
+        let mut model = [(0, LeaseId::NONE); 24];
+        for revision in (2..20_000).map(crate::types::Revision) {
+            let key = random.index(model.len());
+            let (owner, _) = model[key];
+            match random.below(8) {
+                0 => {
+                    let count = model[key..].iter().take_while(|it| it.0 == owner).count();
+                    let end = key + 1 + random.index(count);
+                    let range = KeyRange { start: vec![key as u8], end: Some(vec![end as u8]) };
+                    let moved = shards[owner].export(&range);
+                    shards[1 - owner].import(moved);
+                    model[key..end].iter_mut().for_each(|it| it.0 = 1 - owner);
+                }
+                1..4 => {
+                    let lease = LeaseId(random.below(3) as i64);
+                    store.put((revision, 0), &[key as u8], b"", lease);
+                    shards[owner].bind(&[key as u8], lease);
+                    model[key].1 = lease;
+                }
+                _ => shards[random.index(2)].adopt(&store, 1 + random.index(20)),
+            }
+            for lease in [None, Some(LeaseId(1)), Some(LeaseId(2))] {
+                let is_listed = |key: &u8| {
+                    let (shard, id) = model[usize::from(*key)];
+                    shard == owner && id.is_some() && lease.is_none_or(|lease| lease == id)
+                };
+                let expected: Vec<_> = (0..24).filter(is_listed).map(|key| vec![key]).collect();
+                assert_eq!(keys(&shards[owner], &store, lease), expected);
+            }
         }
-        let range = KeyRange::from_request(b"b", b"e");
-        let (taken, all) = index.take(&range, 2);
-        let taken: Vec<_> = taken.iter().map(|(key, lease)| (&key[..], lease.0)).collect();
-        assert_eq!((taken, all), (vec![(&b"b"[..], 2), (&b"c"[..], 1)], false));
-        let (taken, all) = index.take(&range, 2);
-        assert_eq!((taken.len(), all), (1, true));
-        assert_eq!(index.take(&range, 2), (Vec::new(), true));
-        assert_eq!(index.take(&KeyRange::from_request(b"e", b"b"), 2), (Vec::new(), true));
-        assert_eq!(
-            index.keys(LeaseId(1)).map(AttachedKey::to_bytes).collect::<Vec<_>>(),
-            ["a", "e"]
-        );
-        assert_eq!(index.keys(LeaseId(2)).count(), 0);
+        for shard in &mut shards {
+            while shard.is_adopting() {
+                shard.adopt(&store, 5);
+            }
+        }
+        let leased = model.iter().filter(|(_, lease)| lease.is_some()).count() as u64;
+        assert_eq!(shards[0].memory_bytes() + shards[1].memory_bytes(), leased * key_bytes(b"k"));
     }
 }

@@ -13,6 +13,6 @@ mod search;
 mod table;
 
 pub use clock::{Clock, Renewal, TimeToLive};
-pub use index::{AttachedKey, AttachedKeys, Binding};
+pub use index::{AttachedKey, AttachedKeys, Binding, MovedBindings};
 pub use search::Search;
 pub use table::{LoggedLease, Table};

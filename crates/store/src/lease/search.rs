@@ -2,6 +2,7 @@
 //! the number of leases, of their keys and of the ranges, so a search may take many turns.
 
 use super::AttachedKeys;
+use crate::mvcc::Store;
 use crate::types::{KeyRange, LeaseId};
 use crate::work::Meter;
 
@@ -23,6 +24,7 @@ impl Search {
     pub fn proceed(
         &mut self,
         attached: &AttachedKeys,
+        store: &Store,
         leases: Option<&[LeaseId]>,
         ranges: &[KeyRange],
         meter: &Meter,
@@ -39,7 +41,7 @@ impl Search {
                 continue;
             };
             meter.seek(range);
-            let Some(key) = attached.first_from(lease, &range.start) else {
+            let Some(key) = attached.keys_from(store, lease, &range.start).next() else {
                 self.range = ranges.len();
                 continue;
             };
@@ -70,7 +72,8 @@ mod tests {
         let mut search = Search::default();
         let mut turns = 1;
         loop {
-            match search.proceed(attached, leases, ranges, &Meter::for_turn(100, usize::MAX)) {
+            let meter = Meter::for_turn(100, usize::MAX);
+            match search.proceed(attached, &Store::default(), leases, ranges, &meter) {
                 Some(found) => return (found, turns),
                 None => turns += 1,
             }

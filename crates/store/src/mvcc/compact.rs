@@ -76,10 +76,10 @@ impl Store {
     ///
     /// # Panics
     /// If `through` is below the collection bound, where versions are missing, or below the
-    /// revision of the frozen layer or the checkpoint, which are immutable.
+    /// revision of a sealed layer or the checkpoint, which are immutable.
     pub fn drop_above(&mut self, through: Revision) {
         assert!(through >= self.collected.upto, "{through:?} is already garbage collected");
-        assert!(through >= self.floor(), "{through:?} is below the frozen layer or the checkpoint");
+        assert!(through >= self.floor, "{through:?} is below a sealed layer or the checkpoint");
         self.restart_tallies();
         while self.active.pop_above(through).is_some() {}
         self.highest = self.highest.min(through);
@@ -89,7 +89,7 @@ impl Store {
 
     /// Removes at most `versions_max` of a key's garbage versions up to the revision `through` from the
     /// active layer, and returns their number. Frees `slot` if none remains.
-    pub(super) fn prune(&mut self, slot: SlotId, through: Revision, versions_max: usize) -> usize {
+    fn prune(&mut self, slot: SlotId, through: Revision, versions_max: usize) -> usize {
         let upto = self.collected.upto;
         let mut removed = 0;
         loop {

@@ -8,7 +8,6 @@
 //!
 //! The work of a count is measured in *steps*. A step is the cost of reading one key, about 100 ns.
 
-use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use super::Store;
@@ -104,29 +103,14 @@ impl Store {
     /// Sums the layers' contributions to the count at `at`. Returns `None` if `steps` run out.
     pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let mut live = self.checkpoint.live_at(range, at, steps)?;
-        // Skip the layers whose versions are all above `at`.
-        if at < self.checkpoint.at() {
-            return Some(live);
-        }
-        if let Some(unmerged) = self.unmerged(range) {
-            for part in self.frozen_parts(&unmerged) {
-                live += part.layer.live_delta_at(&part.clip(&unmerged), at, steps)?;
+        for layer in self.sealed_layers() {
+            for owned in self.checkpoint.owned_in(range) {
+                let mut part = owned.intersect(range).expect("the ranges overlap");
+                part.start = part.start.as_slice().max(self.merged_end(layer)).to_vec();
+                live += layer.live_delta_at(&part, at, steps)?;
             }
         }
-        if at >= self.floor() {
-            live += self.active.live_delta_at(range, at, steps)?;
-        }
-        Some(live)
-    }
-
-    /// The subrange of `range` in which frozen versions must be counted, if any. A partial
-    /// checkpoint (see `freeze.rs`) already includes those of the keys before its `merged_end`.
-    fn unmerged<'a>(&self, range: &'a KeyRange) -> Option<Cow<'a, KeyRange>> {
-        let start = self.checkpoint.merged_end();
-        if start <= &range.start[..] {
-            return Some(Cow::Borrowed(range));
-        }
-        range.intersect(&KeyRange { start: start.to_vec(), end: None }).map(Cow::Owned)
+        Some(live + self.active.live_delta_at(range, at, steps)?)
     }
 }
 
@@ -137,9 +121,11 @@ impl Layer {
         i64::from(counts.live) - i64::from(counts.below)
     }
 
-    /// Like [`Layer::live_delta`], at revision `at`, which must be at or above every revision in
-    /// the layers below. Returns `None` if `steps` run out.
+    /// Like [`Layer::live_delta`], at revision `at`. Returns `None` if `steps` run out.
     fn live_delta_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
+        if self.revisions.first_revision().is_none_or(|oldest| oldest > at) {
+            return Some(0);
+        }
         let latest = self.live_delta(range);
         if self.latest_revision().is_none_or(|revision| revision <= at) {
             return Some(latest);

@@ -1,19 +1,19 @@
 //! A store's side of checkpointing: freezing the active layer, and swapping in the new checkpoint.
-//! During the build, a *partial* checkpoint can replace the old one. A partial checkpoint includes
-//! the frozen versions only for the keys that sort before its `merged_end` key.
+//! A freeze seals the active layer. The layers that are sealed at that moment are *frozen*: they are
+//! the input of the build. During the build, a *partial* checkpoint can replace the old one. It
+//! includes the frozen versions only for the keys that sort before its `merged_end` key.
 //!
 //! ```text
 //! step                         replaces                        with
 //! freeze at revision R         active layer                    frozen (up to R) + active (above R)
 //! partial swap (0 or more)     checkpoint                      partial checkpoint
-//! final swap                   frozen layer + checkpoint       checkpoint at R
+//! final swap                   frozen layers + checkpoint      checkpoint at R
 //! ```
 
 use std::sync::Arc;
 
 use super::Store;
 use super::checkpoint::Checkpoint;
-use super::frozen::FrozenView;
 use super::layer::Layer;
 use crate::types::{KeyRange, LeaseId, Revision};
 
@@ -21,59 +21,48 @@ use crate::types::{KeyRange, LeaseId, Revision};
 /// another thread, because freeing it is slow.
 #[derive(Debug)]
 pub struct ReplacedLayers {
-    /// The layer that this store froze. After a partial swap, the store still holds it too.
-    pub layer: Arc<Layer>,
-    /// The frozen layers that this store was reading. After a range move, they include layers that
-    /// other stores froze. Empty after a partial swap, because the store still reads them.
-    pub referenced: Vec<Arc<Layer>>,
+    /// Empty after a partial swap, because the store still reads the frozen layers.
+    pub layers: Vec<Arc<Layer>>,
     pub checkpoint: Option<Arc<Checkpoint>>,
 }
 
 impl Store {
-    /// Moves all versions up to `at` into the immutable [frozen](Store::frozen) layer, and newer
-    /// ones into a new active layer. O(versions above `at`).
+    /// Seals all versions up to `at` for a checkpoint. O(versions above `at`).
     ///
     /// # Panics
-    /// If there already is a frozen layer, or if `at` is below the collection bound or the last
-    /// checkpoint.
+    /// If the store is already frozen, or if `at` is below the collection bound, a sealed layer or
+    /// the last checkpoint.
     pub fn freeze(&mut self, at: Revision) {
-        assert!(self.frozen.is_none(), "one checkpoint at a time");
-        assert!(at >= self.collected(), "{at:?} is already garbage collected");
-        assert!(at >= self.floor(), "{at:?} is below the last checkpoint");
-        let mut above = Vec::new();
-        while let Some(popped) = self.active.pop_above(at) {
-            above.push(popped);
-        }
-        let layer = std::mem::take(&mut self.active);
-        self.frozen = Some(FrozenView::new(layer, at));
-        for popped in above.into_iter().rev() {
-            let id = popped.version.id();
-            let found = self.active.locate(&popped.key);
-            self.active.push(id, &popped.key, found, popped.version, popped.lower);
-        }
-        self.check_invariants();
+        assert!(self.frozen_at.is_none(), "one checkpoint at a time");
+        self.seal(at);
+        self.frozen_at = Some(at);
     }
 
-    /// The layer that this store froze, regardless of later range moves.
-    pub fn frozen(&self) -> Option<&Arc<Layer>> {
-        self.frozen.as_ref().map(|frozen| &frozen.layer)
+    /// This store's share of the build's input: the frozen layers that it has sealed itself.
+    pub fn frozen(&self) -> Vec<Arc<Layer>> {
+        let own = self.sealed.iter().filter(|it| it.is_own && self.is_frozen(&it.layer));
+        own.map(|sealed| Arc::clone(&sealed.layer)).collect()
     }
 
-    /// Replaces the frozen layer and the old checkpoint with the checkpoint built from them, and
+    /// Whether a sealed layer is part of the checkpoint that is being built.
+    pub(super) fn is_frozen(&self, layer: &Layer) -> bool {
+        self.frozen_at.is_some() && layer.latest_revision() <= self.frozen_at
+    }
+
+    /// Replaces the frozen layers and the old checkpoint with the checkpoint built from them, and
     /// returns what was replaced. A [partial](Checkpoint::is_partial) checkpoint replaces only the
-    /// old checkpoint, and the frozen layer stays.
+    /// old checkpoint, and the frozen layers stay.
     ///
     /// # Panics
-    /// If there is no frozen layer, or the checkpoint has the wrong revision. A complete checkpoint
-    /// must have the frozen layer's revision, and a partial one the old checkpoint's.
+    /// If the store is not frozen, or the checkpoint has the wrong revision. A complete checkpoint
+    /// must have the revision of the freeze, and a partial one the old checkpoint's.
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
-        let frozen = self.frozen.as_ref().expect("a layer was frozen");
-        let layer = Arc::clone(&frozen.layer);
+        let at = self.frozen_at.expect("the store is frozen");
         // A read at or above `highest` counts as a read of the latest state, so `highest` must
         // cover the checkpoint. That holds even if this store wrote nothing, because a range move
         // can give it keys that other stores wrote.
-        self.highest = self.highest.max(frozen.at);
-        let mut referenced = Vec::new();
+        self.highest = self.highest.max(at);
+        let mut layers = Vec::new();
         if checkpoint.is_partial() {
             assert_eq!(
                 self.checkpoint.at(),
@@ -81,23 +70,23 @@ impl Store {
                 "a partial checkpoint has the revision of the old one"
             );
         } else {
-            let FrozenView { at, parts, .. } = self.frozen.take().expect("checked above");
-            assert_eq!(at, checkpoint.at(), "the checkpoint has the revision of the frozen layer");
-            referenced = parts.into_iter().map(|part| part.layer).collect();
+            assert_eq!(at, checkpoint.at(), "the checkpoint has the revision of the freeze");
+            let count = self.sealed.partition_point(|sealed| self.is_frozen(&sealed.layer));
+            layers.extend(self.sealed.drain(..count).map(|sealed| sealed.layer));
+            self.frozen_at = None;
         }
         let replaced = self.checkpoint.set(checkpoint, self.collected());
-        self.tally_new_checkpoint();
         self.check_invariants();
-        ReplacedLayers { layer, referenced, checkpoint: replaced }
+        ReplacedLayers { layers, checkpoint: replaced }
     }
 
     /// Sets the initial checkpoint. The store must be empty.
     pub fn set_checkpoint(&mut self, checkpoint: Arc<Checkpoint>) {
-        let empty = self.active.versions() == 0 && self.frozen.is_none();
+        let empty = self.active.versions() == 0 && self.sealed.is_empty();
         assert!(empty, "the store has versions already");
         self.highest = self.highest.max(checkpoint.at());
+        self.floor = checkpoint.at();
         self.restart_tallies();
-        self.tallies.awaits_hand_over = false;
         self.checkpoint.set(checkpoint, self.collected());
         self.check_invariants();
     }
@@ -106,15 +95,14 @@ impl Store {
         self.checkpoint.get()
     }
 
-    /// Sets the key ranges that the store owns. The store reads only these ranges from the shared
-    /// checkpoint. Initially it owns all keys.
+    /// Sets the key ranges that the store owns. The store reads only these ranges from the
+    /// checkpoint and the sealed layers. Initially it owns all keys.
     ///
     /// A key must be owned before its first version is added. The ranges must not overlap.
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
         self.restart_tallies();
         self.counts.keep_within(&ranges);
-        let has_changed = self.checkpoint.own(ranges, self.collected());
-        self.tallies.awaits_hand_over = has_changed;
+        self.checkpoint.own(ranges, self.collected());
     }
 
     /// Visits every owned key whose latest version in the checkpoint has a lease. Reads only blocks

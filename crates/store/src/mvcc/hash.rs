@@ -171,7 +171,7 @@ impl Store {
             walk.checkpoint = Some(history.pause());
         }
         if has_budget {
-            // A frozen layer may hold many versions of other stores' keys. To bound the work of
+            // A sealed layer may hold many versions of other stores' keys. To bound the work of
             // this call, pause after skipping `versions_max` of them.
             next = self.history_in_memory(&KeyRange::all(), from, through, versions_max, &mut take);
         }

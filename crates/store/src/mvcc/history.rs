@@ -5,9 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::sync::Arc;
 
-use super::frozen::FrozenView;
 use super::layer::Layer;
 use super::slots::{KeyEntry, SlotId};
 use super::version::VersionId;
@@ -39,8 +37,8 @@ impl Store {
     }
 
     /// Like [`Store::history`], but can start in the middle of a revision, and bounds its work: it
-    /// stops once it has skipped `skipped_max` versions of keys outside `range` in the active or
-    /// the frozen layer. Returns the version ID to resume from, or `None` when done. If `each`
+    /// stops once it has skipped `skipped_max` versions of keys outside `range` in an in-memory
+    /// layer. Returns the version ID to resume from, or `None` when done. If `each`
     /// returned false, that is the ID of the version it was given, so resuming visits that version
     /// again.
     pub fn history_some(
@@ -72,37 +70,24 @@ impl Store {
         skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> Option<VersionId> {
+        if self.sealed.is_empty() {
+            return self.active.history(range, from, through, skipped_max, each);
+        }
         let (from_revision, _) = from;
-        if let Some(frozen) = &self.frozen
-            && from_revision <= frozen.at
-            && let Some(resume_from) = frozen.history(range, from, through, skipped_max, each)
-        {
-            return Some(resume_from);
-        }
-        self.active.history(range, from, through, skipped_max, each)
-    }
-}
-
-impl FrozenView {
-    /// Like [`Store::history_some`], for the frozen versions only. If `range` spans several frozen
-    /// parts, merges the revision indexes of their layers.
-    fn history(
-        &self,
-        range: &KeyRange,
-        from: VersionId,
-        through: Revision,
-        skipped_max: usize,
-        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> Option<VersionId> {
-        let parts = self.overlapping(range);
-        if let [part] = parts {
-            return part.layer.history(&part.clip(range), from, through, skipped_max, each);
-        }
-        let mut layers: Vec<&Arc<Layer>> = Vec::new();
-        for part in parts {
-            if !layers.iter().any(|layer| Arc::ptr_eq(layer, &part.layer)) {
-                layers.push(&part.layer);
-            }
+        let is_needed = |layer: &&Layer| {
+            layer.latest_revision() >= Some(from_revision)
+                && layer.revisions.first_revision() <= Some(through)
+                && layer.has_key_in(range)
+        };
+        let layers = self.sealed_layers().map(|layer| &**layer).chain([&self.active]);
+        let layers: Vec<&Layer> = layers.filter(is_needed).collect();
+        // Layers that were written at the same time by different stores must be merged.
+        let is_sequence = range.as_single().is_some()
+            || layers.is_sorted_by(|a, b| a.latest_revision() < b.revisions.first_revision());
+        if is_sequence && let [owned] = self.checkpoint.owned_in(range) {
+            let range = owned.intersect(range).expect("the ranges overlap");
+            let read = |layer: &Layer| layer.history(&range, from, through, skipped_max, each);
+            return layers.into_iter().find_map(read);
         }
         let mut indexes: Vec<_> = layers.iter().map(|layer| layer.revisions.from(from)).collect();
         // A min-heap of each layer's next version, with its slot and the layer's number.
@@ -117,11 +102,8 @@ impl FrozenView {
             if let Some((next_id, next_slot)) = indexes[number].next() {
                 next.push(Reverse((next_id, next_slot, number)));
             }
-            let layer = layers[number];
-            let entry = layer.slots.get(slot);
-            // After a range move, the layer also holds keys that other stores own.
-            let is_owned = self.layer_of(entry.key()).is_some_and(|own| Arc::ptr_eq(own, layer));
-            let is_wanted = is_owned && range.contains(entry.key());
+            let entry = layers[number].slots.get(slot);
+            let is_wanted = range.contains(entry.key()) && self.checkpoint.owns(entry.key());
             Some((id, is_wanted.then_some(entry)))
         });
         walk(merged, through, skipped_max, each)

@@ -22,11 +22,12 @@ use super::index::{self, Bits, Index, InsertPath, Visit};
 use super::revisions::Revisions;
 use super::slots::{KeyEntry, SlotId, Slots};
 use super::version::{Version, VersionId, VersionRef, VersionStats};
+use crate::probe::visit_entries;
 use crate::types::{KeyRange, Revision};
 
-/// Keys and their versions. A layer's revisions are higher than those of all layers below it.
+/// Keys and their versions. A key's versions are newer than its versions in the layers below.
 ///
-/// Only a store's top layer takes writes. A frozen layer is immutable and may be read by other
+/// Only a store's top layer takes writes. A sealed layer is immutable and may be read by other
 /// threads.
 ///
 /// # Invariants
@@ -72,11 +73,17 @@ impl LowerVersion {
     }
 }
 
-// Asserts at compile time that a layer is `Send + Sync`, because other threads read frozen layers.
+// Asserts at compile time that a layer is `Send + Sync`, because other threads read sealed layers.
 const _: () = {
     const fn is_shared<T: Send + Sync>() {}
     is_shared::<Layer>();
 };
+
+impl Drop for Layer {
+    fn drop(&mut self) {
+        visit_entries(self.versions());
+    }
+}
 
 impl fmt::Debug for Layer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -151,7 +158,7 @@ impl Layer {
         self.index.is_below(key, &self.slots)
     }
 
-    pub(super) fn lower_version(&self, slot: SlotId) -> LowerVersion {
+    fn lower_version(&self, slot: SlotId) -> LowerVersion {
         let live = self.is_below(self.slots.key(slot));
         LowerVersion { live, bytes: self.hidden.get(slot) }
     }
@@ -166,6 +173,7 @@ impl Layer {
         version: Version,
         lower: LowerVersion,
     ) -> PushOutcome {
+        visit_entries(1);
         debug_assert_eq!(id, version.id(), "a version must be indexed under its own ID");
         let VersionStats { live, value_bytes, block_bytes } = version.stats();
         self.heap_bytes += block_bytes as usize;
@@ -251,6 +259,7 @@ impl Layer {
 
     /// Subtracts a removed version from the layer's sizes.
     fn uncount(&mut self, slot: SlotId, version: &Version) {
+        visit_entries(1);
         let VersionStats { value_bytes, block_bytes, .. } = version.stats();
         self.heap_bytes -= block_bytes as usize;
         self.logical_bytes -= self.slots.key(slot).len() + value_bytes as usize;
@@ -297,7 +306,10 @@ impl Layer {
             return;
         }
         let visit = Visit { slots: &self.slots, end: range.end.as_deref(), relevant_only };
-        self.index.visit(&range.start, visit, &mut |slot| each(slot, self.slots.get(slot)));
+        self.index.visit(&range.start, visit, &mut |slot| {
+            visit_entries(1);
+            each(slot, self.slots.get(slot))
+        });
     }
 
     /// The cursor form of [`Layer::visit`].
@@ -319,17 +331,8 @@ impl Layer {
         self.index.bisect(&self.slots, is_early);
     }
 
-    pub(super) fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
-        self.first_slot(range).map(|slot| self.slots.key(slot))
-    }
-
-    pub(super) fn first_slot(&self, range: &KeyRange) -> Option<SlotId> {
-        let mut first = None;
-        self.visit(range, false, &mut |slot, _| {
-            first = Some(slot);
-            false
-        });
-        first
+    pub(super) fn has_key_in(&self, range: &KeyRange) -> bool {
+        self.cursor(&range.start, range.end.as_deref(), false).peek().is_some()
     }
 
     /// The key counts of `range`. O(log n).

@@ -2,19 +2,21 @@
 
 use std::cmp::Ordering;
 
-use super::frozen::FrozenCursor;
 use super::layer::LayerCursor;
 use super::owned_checkpoint::OwnedKeys;
+use super::sealed::SealedCursor;
 use super::slots::KeyEntry;
 use super::{Store, VersionRef};
+use crate::probe::visit_entries;
 use crate::types::{KeyRange, Revision};
 
 /// Yields each key in a range once, in order, across all layers.
 pub(super) struct LayerMerge<'a> {
     active: LayerCursor<'a>,
-    frozen: FrozenCursor<'a>,
+    /// Newest first.
+    sealed: Vec<SealedCursor<'a>>,
     checkpoint: OwnedKeys<'a>,
-    /// The length of the active or frozen key that the last `next` compared with the checkpoint's
+    /// The length of the in-memory key that the last `next` compared with the checkpoint's
     /// next key, or 0 if there was none. Scans charge it to their budget, because long keys are
     /// slow to compare.
     pub(super) compared_bytes: usize,
@@ -61,17 +63,11 @@ impl<'a> LayerMerge<'a> {
         checkpoint: OwnedKeys<'a>,
         relevant_only: bool,
     ) -> LayerMerge<'a> {
-        // A partial checkpoint (see `freeze.rs`) already has the frozen versions of the keys before
-        // `merged_end`.
-        let frozen_start = start.max(store.checkpoint.merged_end());
+        let sealed = store.sealed_layers().rev();
+        let sealed = sealed.map(|it| SealedCursor::new(store, it, range, start, relevant_only));
         LayerMerge {
             active: store.active.cursor(start, range.end.as_deref(), relevant_only),
-            frozen: FrozenCursor::new(
-                store.frozen_parts(range),
-                range,
-                frozen_start,
-                relevant_only,
-            ),
+            sealed: sealed.filter(|cursor| cursor.peek().is_some()).collect(),
             checkpoint,
             compared_bytes: 0,
         }
@@ -79,49 +75,51 @@ impl<'a> LayerMerge<'a> {
 
     /// Peeks at the next key, live or not.
     pub(super) fn next_key(&mut self) -> Option<&'a [u8]> {
-        let active = self.active.peek().map(KeyEntry::key);
-        let frozen = self.frozen.peek().map(KeyEntry::key);
+        let entries = self.sealed.iter().filter_map(SealedCursor::peek).chain(self.active.peek());
         let checkpoint = self.checkpoint.peek().map(|key| key.key());
-        [active, frozen, checkpoint].into_iter().flatten().min()
+        entries.map(KeyEntry::key).chain(checkpoint).min()
     }
 
     /// Consumes the next key and returns its version visible at `at`. Returns `Some(None)` if the
     /// key is not live at `at`, and `None` at the end.
     pub(super) fn next(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
+        visit_entries(1);
         self.compared_bytes = 0;
-        let active = self.active.peek();
-        let frozen = self.frozen.peek();
-        // `first` is the entry with the lower of the two layers' next keys. `active` and `frozen`
-        // stay set only if their layer has that key.
-        let (first, active, frozen) = match (active, frozen) {
-            (None, None) => return self.next_of_checkpoint(at),
-            (Some(active), None) => (active, Some(active), None),
-            (None, Some(frozen)) => (frozen, None, Some(frozen)),
-            (Some(active), Some(frozen)) => match active.key().cmp(frozen.key()) {
-                Ordering::Less => (active, Some(active), None),
-                Ordering::Equal => (active, Some(active), Some(frozen)),
-                Ordering::Greater => (frozen, None, Some(frozen)),
-            },
-        };
+        // `first` is the lowest key in memory. `is_ahead` means that it is live in the checkpoint,
+        // so the checkpoint cursor has yet to pass it. The cursor can then usually compare four
+        // bytes (see `search::hint`) instead of whole keys. Both come from the lowest in-memory
+        // layer that has the key.
+        let mut first = self.active.peek();
+        let mut is_ahead = first.is_some() && self.active.is_below();
+        for cursor in &self.sealed {
+            if let Some(entry) = cursor.peek()
+                && first.is_none_or(|first| entry.key() <= first.key())
+            {
+                first = Some(entry);
+                is_ahead = cursor.is_below();
+            }
+        }
+        let Some(first) = first else { return self.next_of_checkpoint(at) };
         self.compared_bytes = first.key().len();
-        // `is_ahead` means that the key is live in the checkpoint, so the checkpoint cursor has yet
-        // to pass it. The cursor can then usually compare four bytes (see `search::hint`) instead
-        // of whole keys. The flag comes from the lowest in-memory layer that has the key.
-        let is_ahead =
-            if frozen.is_some() { self.frozen.is_below() } else { self.active.is_below() };
         let order = self.checkpoint.compare(first.key(), is_ahead);
         if order == Some(Ordering::Less) {
             return self.next_of_checkpoint(at);
         }
-        if active.is_some() {
+        let is_first =
+            |entry: &&KeyEntry| std::ptr::eq(*entry, first) || entry.key() == first.key();
+        let mut version = None;
+        if let Some(entry) = self.active.peek().filter(is_first) {
+            version = entry.versions.at(at);
             self.active.advance();
         }
-        if frozen.is_some() {
-            self.frozen.advance();
+        for cursor in &mut self.sealed {
+            if let Some(entry) = cursor.peek().filter(is_first) {
+                version = version.or_else(|| entry.versions.at(at));
+                cursor.advance();
+            }
         }
         let in_checkpoint = order == Some(Ordering::Equal);
-        let mut entries = [active, frozen].into_iter().flatten();
-        let Some(version) = entries.find_map(|entry| entry.versions.at(at)) else {
+        let Some(version) = version else {
             return if in_checkpoint { self.next_of_checkpoint(at) } else { Some(None) };
         };
         if in_checkpoint {

@@ -4,17 +4,16 @@
 //! since the last compaction. The caller decides which revisions are visible to clients.
 //!
 //! ```text
-//! layer        location                    revisions
-//! active       in memory, takes writes     above R              ┐
-//! frozen       in memory, immutable        above B, up to R     ├─ read top down
-//! checkpoint   on disk, immutable          up to B              ┘
+//! layer        location                    a key's versions
+//! active       in memory, takes writes     the newest           ┐
+//! sealed       in memory, immutable        older ones           ├─ read top down
+//! checkpoint   on disk, immutable          the oldest           ┘
 //! ```
 //!
-//! B is the revision of the latest checkpoint. The frozen layer exists only while a new checkpoint
-//! at R is being built from it. A read at a revision uses the topmost layer that has a version of
-//! the key at or below that revision. All of a member's stores share one checkpoint, and each reads
-//! only the keys it owns. After a range move, the new owner reads the range's frozen versions in
-//! the old owner's frozen layer.
+//! There usually is no sealed layer. A range move and the start of a checkpoint each add one (see
+//! `sealed.rs`), and the checkpoint replaces them. A read at a revision uses the topmost layer that
+//! has a version of the key at or below that revision. A member's stores share the checkpoint and
+//! the sealed layers, and each reads only the keys it owns.
 //!
 //! All keys are in memory. The checkpoint's large values are on disk, and must be
 //! [read](Store::read_value).
@@ -31,18 +30,17 @@ mod compact;
 mod count;
 mod encode;
 mod freeze;
-mod frozen;
 mod hash;
 mod hidden_bytes;
 mod history;
 mod index;
-mod key_chunk;
 mod known_counts;
 mod layer;
 mod merge;
 mod owned_checkpoint;
 mod revisions;
 mod scan;
+mod sealed;
 mod search;
 mod slots;
 mod step_budget;
@@ -59,9 +57,9 @@ mod version;
 pub use cache::ValueCache;
 pub use freeze::ReplacedLayers;
 pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};
-pub use key_chunk::KeyChunk;
 pub use known_counts::KeySetRevision;
 pub use layer::Layer;
+pub use sealed::MovedLayers;
 pub use stored_value::StoredValue;
 pub use value::{Place, Value};
 pub use value_reads::{HeldValues, MissingValues, READ_BYTES_MAX, ValueRead};
@@ -74,11 +72,11 @@ use crate::redo::{ChangeRef, Reader, RecordRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 use crate::work::Meter;
 use compact::GcProgress;
-use frozen::{FrozenPart, FrozenView};
 use index::InsertPath;
 use known_counts::KnownCounts;
 use layer::LowerVersion;
 use owned_checkpoint::OwnedCheckpoint;
+use sealed::SealedLayer;
 use slots::{KeyEntry, SlotId};
 use tallies::Tallies;
 use value_reads::Attempt;
@@ -106,14 +104,14 @@ pub fn version_bytes(entry: &[u8]) -> usize {
 /// revision. Returned versions borrow from the store.
 ///
 /// # Invariants
-/// - The layers divide the revisions. The checkpoint's revision is at most that of the frozen
-///   layer, and every active version is above both. Only a partial checkpoint (see `freeze.rs`)
-///   duplicates versions of the frozen layer.
-/// - A key's version IDs are ascending.
-/// - `highest` is at least the checkpoint's revision and that of every active version.
+/// - Every version in memory is above the checkpoint's revision. Only a partial checkpoint (see
+///   `freeze.rs`) duplicates versions of sealed layers.
+/// - `sealed` is sorted by the layers' latest revisions, which are at most `floor`.
+/// - The active layer has only keys that the store owns.
+/// - A key's version IDs are ascending, within a layer and from the lowest layer to the active one.
+/// - `highest` is at least the checkpoint's revision and that of every version in memory.
 /// - The collection bound is at most `compacted`, and neither ever decreases.
-/// - The revision of a rollback or a freeze is never below the collection bound, nor below the
-///   revision of the frozen layer or the checkpoint.
+/// - The revision of a rollback or a seal is never below the collection bound or `floor`.
 #[derive(Default)]
 pub struct Store {
     active: Layer,
@@ -121,8 +119,12 @@ pub struct Store {
     /// an update looks up its key four times: to compare it, to write it, and for the two versions
     /// in its watch event.
     recent: Cell<SlotId>,
-    frozen: Option<FrozenView>,
+    sealed: Vec<SealedLayer>,
+    /// The revision of the checkpoint that is being built, if any.
+    frozen_at: Option<Revision>,
     checkpoint: OwnedCheckpoint,
+    /// The immutable layers end at or below this revision, and new versions must be above it.
+    floor: Revision,
     highest: Revision,
     /// The revision of the last compaction, or zero if there was none. Reads below it are not
     /// possible.
@@ -245,9 +247,8 @@ impl Store {
         if revision <= self.checkpoint.at() {
             return self.checkpoint.version_at(key, id);
         }
-        let is_active = revision > self.floor();
-        let entry = if is_active { self.active_entry(key) } else { self.frozen_entry(key) }?;
-        entry.version_at(id).map(|version| version.view(entry.key()))
+        let active = self.active_entry(key).and_then(|entry| view_at(entry, id));
+        active.or_else(|| self.sealed_entries(key).find_map(|entry| view_at(entry, id)))
     }
 
     /// The `prev_kv` for the event at `id`: the version of `key` at the preceding revision.
@@ -345,27 +346,25 @@ impl Store {
         self.highest
     }
 
-    /// The number of active and frozen versions, including tombstones and garbage.
+    /// The number of versions in memory, including tombstones and garbage.
     ///
-    /// In this and all other sizes, a frozen layer is attributed to the store that froze it, even
+    /// In this and all other sizes, a sealed layer is attributed to the store that sealed it, even
     /// if some of its keys have since moved to another store.
     pub fn versions(&self) -> usize {
-        self.active.versions() + self.frozen().map_or(0, |layer| layer.versions())
+        self.own_layers().map(Layer::versions).sum()
     }
 
     /// The store's memory, including the allocator's rounding, plus its share of the
     /// checkpoint's blocks. O(1).
     pub fn bytes(&self) -> usize {
-        self.active.bytes()
-            + self.frozen().map_or(0, |layer| layer.bytes())
-            + self.checkpoint.block_bytes()
+        self.own_layers().map(Layer::bytes).sum::<usize>() + self.checkpoint.block_bytes()
     }
 
     /// An upper bound on the disk space needed to delete the keys created since the last
     /// checkpoint, and to compact. These keys increase the next checkpoint's
     /// [`recovery_bytes`](checkpoint::Checkpoint::recovery_bytes) by at most this much. O(1).
     pub fn recovery_bytes(&self) -> u64 {
-        self.active.recovery_bytes() + self.frozen().map_or(0, |layer| layer.recovery_bytes())
+        self.own_layers().map(Layer::recovery_bytes).sum()
     }
 
     /// Total key and value bytes put since startup.
@@ -373,46 +372,30 @@ impl Store {
         self.put_bytes
     }
 
-    /// Approximate total memory of all versions ever added, except those imported in a range move.
-    /// Never decreases.
+    /// Approximate total memory of all versions ever added. Never decreases.
     pub fn grown_bytes(&self) -> u64 {
         self.grown_bytes
     }
 
     /// Key and value bytes of all versions, including garbage that has not been removed yet. O(1).
     pub fn logical_bytes(&self) -> usize {
-        self.active.logical_bytes()
-            + self.frozen().map_or(0, |layer| layer.logical_bytes())
-            + self.checkpoint.logical_bytes()
+        self.own_layers().map(Layer::logical_bytes).sum::<usize>() + self.checkpoint.logical_bytes()
     }
 
     /// Key and value bytes of all versions, excluding garbage. O(1).
     ///
-    /// Garbage in the active layer still counts until it is collected. Garbage in the checkpoint is
-    /// estimated from averages until the next checkpoint removes it.
+    /// Garbage in the active layer still counts until it is collected, and in a sealed one until
+    /// the next checkpoint. Garbage in the checkpoint is estimated from averages.
     ///
     /// Between a range move and the next checkpoint, the result can be negative, and only the sum
-    /// over the member's stores is meaningful. The old owner still counts the moved frozen
+    /// over the member's stores is meaningful. The old owner still counts the moved
     /// versions, and the new owner subtracts their size when they become garbage.
     pub fn bytes_in_use(&self) -> i64 {
         let net_bytes =
             |layer: &Layer| layer.logical_bytes() as i64 - layer.hidden_garbage_bytes() as i64;
-        let mut bytes = self.checkpoint.bytes_in_use() as i64 + net_bytes(&self.active);
-        if let Some(frozen) = &self.frozen {
-            bytes += net_bytes(&frozen.layer);
-            if frozen.is_shared {
-                return bytes;
-            }
-        }
-        bytes.max(0)
-    }
-
-    /// The first key of `range` in the active or frozen layer. A range move exports keys until this
-    /// is `None`.
-    pub fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
-        let mut parts = self.frozen_parts(range).iter();
-        let frozen = parts.find_map(|part| part.layer.first_key(&part.clip(range)));
-        frozen.into_iter().chain(self.active.first_key(range)).min()
+        let layer_bytes: i64 = self.own_layers().map(net_bytes).sum();
+        let bytes = self.checkpoint.bytes_in_use() as i64 + layer_bytes;
+        if self.sealed.is_empty() { bytes.max(0) } else { bytes }
     }
 
     fn push(
@@ -424,7 +407,7 @@ impl Store {
         lower: LowerVersion,
     ) {
         let (revision, _) = at;
-        assert!(revision > self.floor(), "{at:?} is not above the frozen layer");
+        assert!(revision > self.floor, "{at:?} is not above the immutable layers");
         let value_bytes = version.stats().value_bytes as usize;
         self.grown_bytes += (VERSION_BYTES + key.len() + value_bytes) as u64;
         let outcome = self.active.push(at, key, found, version, lower);
@@ -437,14 +420,14 @@ impl Store {
 
     /// Asserts the invariants between the layers and the revisions, in debug builds. O(log n).
     fn check_invariants(&self) {
-        debug_assert!(
-            self.checkpoint.at() <= self.floor(),
-            "the frozen layer is older than the checkpoint"
-        );
-        debug_assert!(
-            self.active.revisions.first_revision().is_none_or(|oldest| oldest > self.floor()),
-            "an active version is not above the lower layers"
-        );
+        let is_above_checkpoint = |layer: &Layer| {
+            layer.revisions.first_revision().is_none_or(|oldest| oldest > self.checkpoint.at())
+        };
+        debug_assert!(is_above_checkpoint(&self.active), "an active version is in the checkpoint");
+        for layer in self.sealed_layers() {
+            debug_assert!(is_above_checkpoint(layer), "a sealed version is in the checkpoint");
+            debug_assert!(layer.latest_revision() <= Some(self.floor), "sealed above `floor`");
+        }
         debug_assert!(self.checkpoint.at() <= self.highest, "the checkpoint is above `highest`");
         debug_assert!(
             self.active.latest_revision() <= Some(self.highest),
@@ -467,27 +450,7 @@ impl Store {
     }
 
     fn has_only_active_layer(&self) -> bool {
-        self.frozen.is_none() && !self.checkpoint.is_some()
-    }
-
-    /// The boundary between the layers: active versions are above this revision, and those of the
-    /// lower layers are at or below it.
-    fn floor(&self) -> Revision {
-        match &self.frozen {
-            Some(frozen) => frozen.at,
-            None => self.checkpoint.at(),
-        }
-    }
-
-    #[inline]
-    fn frozen_entry(&self, key: &[u8]) -> Option<&KeyEntry> {
-        self.frozen.as_ref()?.layer_of(key)?.entry(key)
-    }
-
-    /// The frozen parts that overlap `range`, in key order. A *part* is a key range of one frozen
-    /// layer. A store has several parts only after a range move.
-    fn frozen_parts(&self, range: &KeyRange) -> &[FrozenPart] {
-        self.frozen.as_ref().map_or(&[], |frozen| frozen.overlapping(range))
+        self.sealed.is_empty() && !self.checkpoint.is_some()
     }
 
     /// The latest version of `key` below the active layer; it may be a tombstone.
@@ -497,11 +460,15 @@ impl Store {
 
     /// The latest version of `key` at or before `at` below the active layer; it may be a tombstone.
     fn lower_version_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
-        if let Some(entry) = self.frozen_entry(key)
-            && let Some(version) = entry.versions.at(at)
-        {
-            return Some(version.view(entry.key()));
+        for entry in self.sealed_entries(key) {
+            if let Some(version) = entry.versions.at(at) {
+                return Some(version.view(entry.key()));
+            }
         }
         self.checkpoint.get_at(key, at)
     }
+}
+
+fn view_at(entry: &KeyEntry, id: VersionId) -> Option<VersionRef<'_>> {
+    Some(entry.version_at(id)?.view(entry.key()))
 }

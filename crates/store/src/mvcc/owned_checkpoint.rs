@@ -49,13 +49,23 @@ impl OwnedCheckpoint {
         before
     }
 
-    /// Sets the owned ranges, and returns whether they have changed.
-    pub(super) fn own(&mut self, ranges: Vec<KeyRange>, collected: Revision) -> bool {
-        let before = std::mem::replace(&mut self.owned, ranges);
+    /// Sets the owned ranges.
+    pub(super) fn own(&mut self, ranges: Vec<KeyRange>, collected: Revision) {
+        self.owned = ranges;
         self.owned.retain(|range| !range.is_empty());
         self.owned.sort_unstable();
         self.measure(collected);
-        self.owned != before
+    }
+
+    pub(super) fn owns(&self, key: &[u8]) -> bool {
+        let count = self.owned.partition_point(|range| range.start.as_slice() <= key);
+        self.owned[..count].last().is_some_and(|range| range.contains(key))
+    }
+
+    /// The owned ranges that overlap `range`, in key order.
+    pub(super) fn owned_in(&self, range: &KeyRange) -> &[KeyRange] {
+        let rest = &self.owned[self.owned.partition_point(|it| it.ends_before(&range.start))..];
+        &rest[..rest.partition_point(|owned| owned.overlaps(range))]
     }
 
     pub(super) fn get(&self) -> Option<&Arc<Checkpoint>> {
@@ -72,7 +82,7 @@ impl OwnedCheckpoint {
     }
 
     /// A partial checkpoint already includes the frozen versions of all keys before this one, so
-    /// scans and counts must skip those keys in the frozen layer. Empty unless the checkpoint is
+    /// scans and counts must skip those keys in the frozen layers. Empty unless the checkpoint is
     /// partial.
     #[inline]
     pub(super) fn merged_end(&self) -> &[u8] {
@@ -134,7 +144,7 @@ impl OwnedCheckpoint {
 
     /// Visits versions in version ID order until `each` returns false. Returns the ID of the
     /// version at which that happened, or `None` if all were visited. Omits a partial checkpoint's
-    /// versions above its revision, because the caller reads those from the frozen layer.
+    /// versions above its revision, because the caller reads those from the frozen layers.
     pub(super) fn history(
         &self,
         range: &KeyRange,
@@ -187,9 +197,7 @@ impl OwnedCheckpoint {
     /// The checkpoint, if `key` is owned.
     fn checkpoint_for(&self, key: &[u8]) -> Option<&Checkpoint> {
         let checkpoint = self.checkpoint.as_deref()?;
-        let count = self.owned.partition_point(|range| range.start.as_slice() <= key);
-        let range = self.owned[..count].last()?;
-        if range.contains(key) { Some(checkpoint) } else { None }
+        if self.owns(key) { Some(checkpoint) } else { None }
     }
 
     /// Visits every owned key whose latest version has a lease.

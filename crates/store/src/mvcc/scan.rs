@@ -146,8 +146,8 @@ impl Store {
         if let Some(checkpoint) = self.checkpoint.get() {
             checkpoint.bisect(&mut can_skip_to);
         }
-        for part in self.frozen_parts(range) {
-            part.layer.bisect(&mut can_skip_to);
+        for layer in self.sealed_layers() {
+            layer.bisect(&mut can_skip_to);
         }
         self.active.bisect(&mut can_skip_to);
         start

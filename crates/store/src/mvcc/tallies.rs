@@ -19,8 +19,6 @@ pub(super) struct Tallies {
     by_prefix: BTreeMap<Bytes, Tally>,
     /// The prefixes whose scan may be incomplete.
     scanning: Vec<Bytes>,
-    /// Whether the store has gained or lost a range whose versions have not moved yet.
-    pub(super) awaits_hand_over: bool,
 }
 
 struct Tally {
@@ -84,7 +82,7 @@ impl Drop for Tally {
 impl Store {
     /// Sets the prefixes to count. Call [`Store::count_prefixes`] until it returns false.
     pub fn set_tenants(&mut self, tenants: &Tenants) {
-        let Tallies { by_prefix, scanning, .. } = &mut self.tallies;
+        let Tallies { by_prefix, scanning } = &mut self.tallies;
         let mut before = std::mem::take(by_prefix);
         for (prefix, tenant) in tenants.prefixes() {
             let tally = if let Some(mut existing) = before.remove(prefix) {
@@ -162,20 +160,8 @@ impl Store {
         }
     }
 
-    /// Restarts the scans if a range move is waiting for its hand-over. Called after a new
-    /// checkpoint is swapped in.
-    ///
-    /// A swap normally leaves the store's live keys unchanged. But before the hand-over, the
-    /// range's new owner cannot see the old owner's frozen versions. The new checkpoint includes
-    /// those versions, so they become visible without having been counted.
-    pub(super) fn tally_new_checkpoint(&mut self) {
-        if self.tallies.awaits_hand_over {
-            self.restart_tallies();
-        }
-    }
-
     pub(super) fn restart_tallies(&mut self) {
-        let Tallies { by_prefix, scanning, .. } = &mut self.tallies;
+        let Tallies { by_prefix, scanning } = &mut self.tallies;
         *scanning = by_prefix.keys().cloned().collect();
         for (prefix, tally) in by_prefix {
             // Start the scan first, so that the meters keep reporting at least the old usage.

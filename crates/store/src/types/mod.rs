@@ -215,6 +215,14 @@ impl KeyRange {
         }
         Some(KeyRange { start: start.clone(), end: end.cloned() })
     }
+
+    /// The parts of this range before and after `other`, unless they are empty. `other` must not
+    /// be empty.
+    pub fn without(&self, other: &KeyRange) -> impl Iterator<Item = KeyRange> {
+        let before = KeyRange { start: Vec::new(), end: Some(other.start.clone()) };
+        let after = other.end.clone().map(|start| KeyRange { start, end: None });
+        [before].into_iter().chain(after).filter_map(|side| self.intersect(&side))
+    }
 }
 
 /// The `range_end` that selects all keys starting with `prefix`. It is `\0`, which means unbounded,

@@ -22,7 +22,7 @@ mod watcher;
 
 pub use event::Event;
 pub use hub::{Action, Counts, Hub, HubConfig, Now, SuspendedStream};
-pub use registry::{Registry, WatcherRange};
+pub use registry::{MovedWatchers, Registry};
 pub use run::MessageRun;
 pub use shares::WatchBudgets;
 

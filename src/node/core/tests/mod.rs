@@ -141,7 +141,6 @@ fn run_member<F: Future<Output = ()> + 'static>(
         checkpoint_bytes: u64::MAX,
         scales_wal_limit: true,
         memory: cored_engine::Memory::ample(u64::MAX),
-        chunk_bytes: usize::MAX,
         raft_tick_ms: 100,
         hub: HubConfig::default(),
         priority: cored_engine::lane::DEFAULT_PRIORITY,

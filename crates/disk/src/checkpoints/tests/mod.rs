@@ -185,7 +185,7 @@ fn changes(
         compacted: if compact { at } else { Revision::ZERO },
         cuts: vec![Cut { index: at.0 as u64, term: 1 }; usize::from(LANES)].into(),
         control: control.into(),
-        layers: store.frozen().cloned().into_iter().collect(),
+        layers: store.frozen(),
         checkpoint: latest.map(|found| Arc::clone(&found.checkpoint)),
         defragments_through: None,
     }

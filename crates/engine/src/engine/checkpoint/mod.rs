@@ -1,8 +1,8 @@
 //! Checkpoint creation (see "Checkpoints" in `docs/storage.md`). A checkpoint is the state at one
 //! position n, and its [cuts](crate::lane::Cuts) follow from n (R16).
 //!
-//! A checkpoint starts when the logs, the new versions or the reclaimable bytes reach their limit, or
-//! on request.
+//! A checkpoint starts when the logs, the new versions or the reclaimable bytes reach their limit,
+//! after a range move, or on request.
 //!
 //! ```text
 //! who      does

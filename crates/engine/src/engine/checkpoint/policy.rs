@@ -41,10 +41,6 @@ const RECLAIMED_BYTES_MIN: u64 = 8 << 20;
 /// growing on a full disk, because deletions are still allowed.
 const FULL_LOG_BYTES: u64 = 16 << 20;
 
-/// If uncheckpointed versions use more memory than this, a checkpoint runs before the next range
-/// move. Sending this much to another core takes about a second.
-const MOVED_BYTES_MAX: u64 = 512 << 20;
-
 /// While memory is short, the limit on the new versions is divided by this.
 const SHORTAGE_DIVISOR: u64 = 8;
 
@@ -190,10 +186,6 @@ impl Policy {
     /// Whether another checkpoint would free logs or history on a disk that is still full.
     pub fn frees_disk_space(&self, collectable: Revision) -> bool {
         self.grown.log_bytes >= FULL_LOG_BYTES || self.has_new_compaction(collectable)
-    }
-
-    pub fn is_due_before_move(&self) -> bool {
-        self.grown.memory_bytes > MOVED_BYTES_MAX
     }
 
     pub fn is_due_at_shutdown(&self) -> bool {

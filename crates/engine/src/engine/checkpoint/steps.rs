@@ -23,7 +23,7 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
     probe_if("a core is past the position that it freezes", core.position() > at);
     for state in &mut core.lanes {
         state.shard.freeze(at.revision);
-        layers.extend(state.shard.store().frozen().cloned());
+        layers.extend(state.shard.store().frozen());
         cuts.push((state.lane(), state.cuts.advance(state.group.lane(), epoch, at)));
     }
     core.send(CoreId(0), Message::Frozen { layers, cuts }, fx);
@@ -62,18 +62,6 @@ pub fn swap(
     }
     fx.rare.push(Effect::Recycle(cuts));
     core.send(from, Message::Swapped { dropped }, fx);
-}
-
-/// Saves memory after a swap. A shard's lease index has its own copies of long keys, which can now
-/// be replaced by references into the new checkpoint. Each call replaces a few keys in one shard,
-/// and requests another turn to continue.
-pub fn share_leased_keys(core: &mut Core) {
-    let Some(state) = core.lanes.active_mut().find(|state| state.shard.attached().has_unshared())
-    else {
-        return;
-    };
-    state.shard.share_leased_keys();
-    core.want_turn();
 }
 
 /// Evicts Raft entries from memory once they are no longer worth keeping.

@@ -60,13 +60,6 @@ impl GarbageCollection {
         }
         self.is_due = false;
         for state in &mut core.lanes {
-            if state.is_sending() {
-                // Skip a shard that is handing keys over in a range move. A key's oldest versions
-                // may already be in the other shard. If the key's tombstone were removed here,
-                // those versions would become visible again there.
-                self.is_due = true;
-                continue;
-            }
             let before = state.shard.store().versions();
             self.is_due |= state.shard.collect(upto, COLLECT_BUDGET);
             self.collected += (before - state.shard.store().versions()) as u64;

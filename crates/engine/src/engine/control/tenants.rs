@@ -52,9 +52,7 @@ impl Core {
         if self.tenants.iter().next().is_none() {
             return;
         }
-        let is_due = |state: &LaneState| {
-            state.moving.is_none() && state.shard.store().is_counting_prefixes()
-        };
+        let is_due = |state: &LaneState| state.shard.store().is_counting_prefixes();
         if let Some(index) = self.lanes.iter().position(is_due) {
             self.lanes[index].shard.count_prefixes(COUNTED_KEYS_MAX);
             self.want_turn();

@@ -36,7 +36,7 @@ use crate::engine::epoch::replacement::LeaderReplacement;
 use crate::engine::members::MemberChanges;
 use crate::engine::message::operations::ClaimResult;
 use crate::engine::message::reads::{LeasedSearch, ShardsReply};
-use crate::engine::moves::director::{Balance, RangeMoves};
+use crate::engine::moves::director::RangeMoves;
 use crate::engine::reads::all_shards::{OperationProgress, ShardsOperation, ShardsOperations};
 use crate::engine::reports::LeaderEvents;
 use crate::engine::transfer::director::LeaderTransfer;
@@ -49,6 +49,9 @@ use corruption::CorruptionHandler;
 pub(super) use full_members::SpaceReport;
 use full_members::{OwnSpace, SpaceReports};
 use import::Imports;
+
+/// After this many range moves, the balancer waits for a checkpoint.
+const SEALED_LAYERS_MAX: usize = 16;
 
 /// State that exists only on the leader. It is dropped as a whole when the epoch ends.
 #[derive(Default)]
@@ -396,19 +399,24 @@ impl Coordinator {
         }
     }
 
-    /// Starts the balancer's next move, if one is due. If very many versions are not in a
-    /// checkpoint yet, may start a checkpoint instead, so that a later move need not send them.
+    /// Starts the balancer's next move, if one is due and this member can afford it. A move seals a
+    /// layer, which reads consult until a checkpoint has replaced it. For a moment, it can also
+    /// double the memory of the lease index.
     pub(super) fn balance(&mut self, core: &mut Core, fx: &mut Effects) {
-        match self.moves.balance(core, self.checkpoint.policy().is_due_before_move()) {
-            Balance::Nothing => {}
-            Balance::Move => self.begin_waiting_move(core, fx),
-            Balance::Checkpoint => self.checkpoint.begin_before_move(core, fx),
+        let memory = &core.order.usage().memory;
+        let can_afford = self.checkpoint.sealed_layers() < SEALED_LAYERS_MAX
+            && memory.leased_bytes() <= memory.unused_bytes();
+        if can_afford && self.moves.balance(core) {
+            self.begin_waiting_move(core, fx);
         }
     }
 
     /// Finishes a range move and starts the operations that were waiting for it.
-    pub(super) fn move_ended(&mut self, core: &mut Core, fx: &mut Effects) {
+    pub(super) fn move_ended(&mut self, core: &mut Core, has_layers: bool, fx: &mut Effects) {
         self.moves.arrived(core, fx);
+        if has_layers {
+            self.checkpoint.layers_moved();
+        }
         self.begin_waiting_operations(core, fx);
     }
 

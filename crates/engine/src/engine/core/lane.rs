@@ -8,7 +8,6 @@ use cored_store::types::{CoreId, KeyRange, LaneId, Position};
 
 use super::lane_election::LaneElection;
 use super::proposals::Proposals;
-use crate::engine::message::moves::RangeMove;
 use crate::engine::message::operations::Want;
 use crate::engine::message::{Message, Origin};
 use crate::lane::{Cut, Cuts, ELECTION_TICKS, Group, Voters};
@@ -30,15 +29,6 @@ pub enum LatchWaiter {
     Claim(ClaimId, Claim, Want),
 }
 
-/// This shard's role in a range move.
-#[derive(Debug)]
-pub enum MoveRole {
-    /// Sending the keys to their new owner.
-    Sending(RangeMove),
-    /// Receiving keys. Requests for them wait in [`LaneState::awaiting_keys`].
-    Receiving(RangeMove),
-}
-
 /// A lane, and the shard whose writes it logs.
 pub(in crate::engine) struct LaneState {
     pub shard: Shard,
@@ -48,7 +38,8 @@ pub(in crate::engine) struct LaneState {
     /// The records that this member has appended as leader, and that are still in flight.
     pub proposals: Proposals,
     pub latches: Latches<LatchWaiter>,
-    pub moving: Option<MoveRole>,
+    /// The range that the range map has given to this shard, until its keys have arrived.
+    pub arriving: Option<KeyRange>,
     /// Messages, with their senders, for keys that are still moving to this shard.
     pub awaiting_keys: Vec<(CoreId, Message)>,
     pub election: LaneElection,
@@ -79,7 +70,7 @@ impl LaneState {
             cuts: Cuts::new(cut),
             proposals: Proposals::new(*limits),
             latches: Latches::default(),
-            moving: None,
+            arriving: None,
             awaiting_keys: Vec::new(),
             election: LaneElection::default(),
             opened: Cut::default(),
@@ -185,9 +176,8 @@ impl LaneState {
             && self.cuts.is_latest()
             && !self.election.is_running()
             && self.lost().is_none()
-            && !self.is_sending()
             && !self.group.has_output()
-            && !self.shard.attached().has_unshared()
+            && !self.shard.has_index_updates()
     }
 
     /// Whether the lane needs every Raft tick. Lane 0 always does, because it alone starts
@@ -204,23 +194,9 @@ impl LaneState {
         self.replicated_index < last || self.group.followers().any(|(_, matched)| matched != last)
     }
 
-    /// Whether some of the shard's keys are moving to another lane.
-    pub fn is_sending(&self) -> bool {
-        matches!(self.moving, Some(MoveRole::Sending(_)))
-    }
-
-    /// Whether keys are still moving to this shard.
-    pub fn is_waiting_for_keys(&self) -> bool {
-        matches!(self.moving, Some(MoveRole::Receiving(_)))
-    }
-
     /// Whether any keys in `ranges` are still moving to this shard. Requests for them must wait.
     pub fn is_receiving<'a>(&self, ranges: impl IntoIterator<Item = &'a KeyRange>) -> bool {
-        match &self.moving {
-            Some(MoveRole::Receiving(moved)) => {
-                ranges.into_iter().any(|range| range.overlaps(&moved.range))
-            }
-            _ => false,
-        }
+        let Some(arriving) = &self.arriving else { return false };
+        ranges.into_iter().any(|range| range.overlaps(arriving))
     }
 }

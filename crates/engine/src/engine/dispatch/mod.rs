@@ -17,7 +17,7 @@ pub use timers::Timers;
 use cored_store::types::CoreId;
 
 use crate::engine::checkpoint::steps;
-use crate::engine::core::{WaitAction, lane::MoveRole, work::Work};
+use crate::engine::core::{WaitAction, work::Work};
 use crate::engine::message::reads::{self, ShardsQuery, ShardsReply};
 use crate::engine::message::{
     Message, Origin, checkpoint, confirmation, control, epoch, forwarding, members, moves,
@@ -259,17 +259,15 @@ fn on_control(engine: &mut Engine, from: CoreId, message: control::Message, fx: 
 fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut Effects) {
     use moves::Message;
     match message {
-        Message::HandOver(range_move) => {
-            let source_lane = range_move.from;
-            engine.core.lane(source_lane).moving = Some(MoveRole::Sending(range_move));
-            engine.core.want_turn();
-        }
-        Message::Chunk { to, chunk, last } => {
-            for (from, message) in engine.core.receive_chunk(to, chunk, last, fx) {
+        Message::HandOver(range_move) => engine.core.hand_over(&range_move, fx),
+        Message::Keys { to, keys } => {
+            for (from, message) in engine.core.receive_keys(to, keys, fx) {
                 engine.message(from, message, fx);
             }
         }
-        Message::Arrived => engine.coordinate(|coordinator, core| coordinator.move_ended(core, fx)),
+        Message::Arrived { has_layers } => {
+            engine.coordinate(|coordinator, core| coordinator.move_ended(core, has_layers, fx))
+        }
         Message::Load { requests, busy_us, loads } => {
             engine.coordinate(|coordinator, _| {
                 coordinator.moves.loads.core_reported(from, requests, busy_us, loads)

@@ -5,16 +5,16 @@
 use cored_store::types::{KeyRange, LaneId};
 
 use crate::route::load::Load;
-use crate::shard::MoveChunk;
+use crate::shard::MovedKeys;
 
 #[derive(Debug)]
 pub enum Message {
-    /// To the old owner: start sending the keys.
+    /// To the old owner: give up the range.
     HandOver(RangeMove),
-    /// The next chunk of a range that is moving to lane `to`.
-    Chunk { to: LaneId, chunk: MoveChunk, last: bool },
-    /// The new owner has received the whole range.
-    Arrived,
+    /// The range that is moving to lane `to`.
+    Keys { to: LaneId, keys: MovedKeys },
+    /// The new owner has the range. `has_layers` is set if it came with sealed layers.
+    Arrived { has_layers: bool },
     /// To the coordinator, for the balancer: the sender's number of requests, its busy time and the
     /// load of each of its shards, all since its last report.
     Load { requests: u64, busy_us: u64, loads: Vec<Load> },

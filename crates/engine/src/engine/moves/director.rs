@@ -1,7 +1,6 @@
 //! The coordinator's side of range moves: the leader decides what to move, and every member
 //! starts the hand-overs.
 
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 
 use cored_store::redo::Control;
@@ -21,30 +20,18 @@ use crate::route::{Claim, ClaimId};
 ///
 /// Invariants:
 /// - The leader plans a move only when no other is planned or running.
-/// - Hand-overs run one at a time, in the order of their records.
+/// - No record of a move is applied before the keys of the previous move have arrived.
 pub struct RangeMoves {
     /// The move that this member, as the leader, has planned or started.
     current: Option<PlannedMove>,
-    /// The applied moves whose keys have not arrived yet, oldest first.
-    hand_overs: VecDeque<RangeMove>,
-    /// Whether the keys of the first of `hand_overs` are being sent.
+    /// The applied move whose keys have not arrived yet.
+    applied: Option<RangeMove>,
+    /// Whether the keys of `applied` are being sent.
     is_handing_over: bool,
     pub loads: LoadCollector,
     balancer: Balancer,
     /// Whether the load or the range map has changed since the last balancing decision.
     is_due: bool,
-    /// Whether `balance` has already requested a checkpoint for the current series of moves. A
-    /// series lasts until the balancer finds nothing more to move.
-    has_requested_checkpoint: bool,
-}
-
-/// The outcome of a balancing decision.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Balance {
-    Nothing,
-    Move,
-    /// A checkpoint is needed first, so that the next move has little to send.
-    Checkpoint,
 }
 
 struct PlannedMove {
@@ -58,18 +45,17 @@ impl RangeMoves {
     pub fn new(core: &Core) -> RangeMoves {
         RangeMoves {
             current: None,
-            hand_overs: VecDeque::new(),
+            applied: None,
             is_handing_over: false,
             loads: LoadCollector::new(core.core_count),
             balancer: Balancer::new(core.lane_count, core.core_count, &core.limits),
             is_due: false,
-            has_requested_checkpoint: false,
         }
     }
 
     /// Called when this member steps down. Forgets the move that it has planned or started. If the
-    /// move's record was logged, it takes effect or becomes void like any other record. Hand-overs
-    /// continue, because their records are already in effect.
+    /// move's record was logged, it takes effect or becomes void like any other record. A hand-over
+    /// continues, because its record is already in effect.
     pub fn leave(&mut self) {
         self.current = None;
         self.balancer.forget();
@@ -77,13 +63,12 @@ impl RangeMoves {
 
     /// Whether a move is planned or running.
     pub fn has_move(&self) -> bool {
-        self.current.is_some() || !self.hand_overs.is_empty()
+        self.current.is_some() || self.applied.is_some()
     }
 
     /// Whether a move is running, not merely planned.
     pub fn is_moving(&self) -> bool {
-        self.current.as_ref().is_some_and(|current| current.op.is_some())
-            || !self.hand_overs.is_empty()
+        self.current.as_ref().is_some_and(|current| current.op.is_some()) || self.applied.is_some()
     }
 
     /// Whether keys are in transit between two shards.
@@ -118,27 +103,17 @@ impl RangeMoves {
         }
     }
 
-    /// Asks the balancer for a move, if a decision is due, and plans that move.
-    ///
-    /// `is_costly` is set if a lot of data is not checkpointed yet. A move would have to send that
-    /// data, and requests for the range would wait meanwhile, so this returns `Balance::Checkpoint`
-    /// instead. It does so only once per series of moves: under constant writes, `is_costly` may
-    /// be set again after every checkpoint, and nothing would ever move.
-    pub fn balance(&mut self, core: &mut Core, is_costly: bool) -> Balance {
+    /// Asks the balancer for a move, if a decision is due. Returns whether it has planned one.
+    pub fn balance(&mut self, core: &mut Core) -> bool {
         if !self.is_due || self.has_move() || !core.is_leading() || core.is_stopping() {
-            return Balance::Nothing;
+            return false;
         }
         self.is_due = false;
         let is_cluster = !core.members.is_alone;
         let Some(Move { range, to }) = self.balancer.decide(&core.control.map, is_cluster) else {
-            self.has_requested_checkpoint = false;
-            return Balance::Nothing;
+            return false;
         };
-        if is_costly && !self.has_requested_checkpoint {
-            self.has_requested_checkpoint = true;
-            return Balance::Checkpoint;
-        }
-        if self.plan(core, range, to) { Balance::Move } else { Balance::Nothing }
+        self.plan(core, range, to)
     }
 
     /// Plans to move `range` to lane `to`. Returns false if it spans several lanes, or if `to`
@@ -187,26 +162,27 @@ impl RangeMoves {
 
     /// Queues the hand-over of a move whose record this core has applied.
     pub fn applied(&mut self, range_move: RangeMove) {
-        self.hand_overs.push_back(range_move);
+        assert!(self.applied.is_none(), "a move was applied during the hand-over of another");
+        self.applied = Some(range_move);
     }
 
-    /// Starts the next hand-over, unless one is running.
+    /// Starts the hand-over of the applied move, if any, unless it is running.
     pub fn hand_over(&mut self, core: &mut Core, fx: &mut Effects) {
         if !self.is_handing_over
-            && let Some(next) = self.hand_overs.front()
+            && let Some(next) = &self.applied
         {
             self.is_handing_over = true;
             core.send(core.core_of(next.from), Message::HandOver(next.clone()), fx);
         }
     }
 
-    /// Finishes the hand-over once the new owner has all keys. The leader releases its latch.
+    /// Finishes the hand-over once the new owner has the keys. The leader releases its latch.
     pub fn arrived(&mut self, core: &mut Core, fx: &mut Effects) {
         debug_assert!(self.is_handing_over, "keys arrived without a hand-over");
-        let lane = self.hand_overs.pop_front().expect("a running hand-over").from;
+        let lane = self.applied.take().expect("a running hand-over").from;
         self.is_handing_over = false;
         self.is_due = true;
-        // A checkpoint, the next hand-over or the next move may be waiting for this hand-over.
+        // A checkpoint or the next move may be waiting for this hand-over.
         core.want_turn();
         let finished = self.current.take();
         if let Some(PlannedMove { op: Some(op), .. }) = finished {

@@ -7,13 +7,14 @@
 //! leader's core 0   logs the move            nothing has moved yet
 //! each core         applies the record       requests for the range now wait at the new owner
 //! core 0            HandOver ─▶ old owner    waits while a checkpoint freezes or swaps the shards
-//! old owner         Chunk … ─▶ new owner     keys, history and watchers, in bounded chunks
+//! old owner         Keys ─▶ new owner        references to its versions, leased keys and watchers
 //! new owner         Arrived ─▶ core 0        a follower resumes applying later records
 //! leader's core 0   Release ─▶ old owner     the waiting writes go to the new owner
 //! ```
 //!
 //! The *hand-over*, from `HandOver` to `Arrived`, needs no quorum, and continues even if the role
-//! changes.
+//! changes. It copies nothing: the old owner seals what it has, and both owners read that. They then
+//! adopt the leased keys and the watchers in small steps, and a checkpoint replaces the versions.
 //!
 //! `director` has core 0's steps, `steps` has those of the two owners, and `loads` collects the
 //! load reports for the balancer.

@@ -3,56 +3,54 @@
 use cored_store::types::{CoreId, LaneId};
 
 use crate::engine::core::Core;
-use crate::engine::core::lane::MoveRole;
 use crate::engine::message::moves::{Message, RangeMove};
 use crate::engine::{message, turn::Effects};
-use crate::shard::MoveChunk;
+use crate::shard::MovedKeys;
 
 impl Core {
     /// Called when this core has applied a move to its range map.
     pub fn range_moved(&mut self, range_move: &RangeMove) {
-        for state in &mut self.lanes {
-            let lane = state.lane();
-            state.shard.own(self.control.map.of_lane(lane).collect());
-            if lane == range_move.to {
-                state.moving = Some(MoveRole::Receiving(range_move.clone()));
-            }
+        if self.core_of(range_move.to) == self.id {
+            let earlier = self.lane(range_move.to).arriving.replace(range_move.range.clone());
+            assert!(earlier.is_none(), "a range moved during the hand-over of another");
         }
     }
 
-    /// Sends the next chunk, of about `chunk_bytes`, of the range that is moving away from this
-    /// core, if any.
-    pub fn send_chunk(&mut self, chunk_bytes: usize, fx: &mut Effects) {
-        let Some(state) = self.lanes.active_mut().find(|state| state.is_sending()) else { return };
-        let Some(MoveRole::Sending(RangeMove { range, to, .. })) = &state.moving else { return };
-        let to = *to;
-        let (chunk, last) = state.shard.export(range, chunk_bytes);
-        if last {
-            state.moving = None;
-        }
-        self.want_turn_if(!last);
-        self.send(self.core_of(to), Message::Chunk { to, chunk, last }, fx);
+    /// Sends a range to its new owner. All its versions are committed, because they precede the
+    /// move's record.
+    pub fn hand_over(&mut self, &RangeMove { ref range, from, to }: &RangeMove, fx: &mut Effects) {
+        let owned = self.control.map.of_lane(from).collect();
+        let at = self.revision();
+        let keys = self.lane(from).shard.export(range, at, owned);
+        self.want_turn();
+        self.send(self.core_of(to), Message::Keys { to, keys }, fx);
     }
 
-    /// Imports a chunk of a range. After the last one, returns the messages that were waiting for
-    /// the range, each with its sender. The caller must handle them.
-    pub fn receive_chunk(
+    /// Takes over a range. Returns the messages that were waiting for it, each with its sender. The
+    /// caller must handle them.
+    pub fn receive_keys(
         &mut self,
         to: LaneId,
-        chunk: MoveChunk,
-        last: bool,
+        keys: MovedKeys,
         fx: &mut Effects,
     ) -> Vec<(CoreId, message::Message)> {
+        let owned = self.control.map.of_lane(to).collect();
         let state = self.lane(to);
-        assert!(state.is_waiting_for_keys(), "keys arrived before their move was applied");
-        state.shard.import(chunk);
-        if !last {
-            return Vec::new();
-        }
-        state.moving = None;
+        state.arriving.take().expect("keys arrive after their move was applied");
+        let has_layers = !keys.layers.is_empty();
+        state.shard.import(keys, owned);
         let waiting = std::mem::take(&mut state.awaiting_keys);
         self.want_turn();
-        self.send(CoreId(0), Message::Arrived, fx);
+        self.send(CoreId(0), Message::Arrived { has_layers }, fx);
         waiting
+    }
+
+    /// Does a step of [`Shard::update_indexes`](crate::shard::Shard::update_indexes) in one shard,
+    /// and requests another turn to continue.
+    pub fn update_indexes(&mut self) {
+        let due = self.lanes.active_mut().find(|state| state.shard.has_index_updates());
+        let Some(state) = due else { return };
+        state.shard.update_indexes();
+        self.want_turn();
     }
 }

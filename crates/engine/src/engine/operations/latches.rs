@@ -113,7 +113,7 @@ impl Core {
             |key: &[u8]| ranges.is_empty() || ranges.iter().any(|range| range.contains(key));
         let end = ranges.last().and_then(|last| last.end.as_deref());
         let is_before_end = |key: &&AttachedKey| end.is_none_or(|end| key[..] < *end);
-        let attached = self.lanes[index].shard.attached();
+        let shard = &self.lanes[index].shard;
         let mut count = 0;
         let mut bytes = 0;
         let mut found = Vec::new();
@@ -124,8 +124,9 @@ impl Core {
             }
             // Skip keys outside this claim. They are not latched yet, so clients can still delete
             // them or attach them to another lease.
-            let keys =
-                || attached.keys(lease).take_while(is_before_end).filter(|key| is_claimed(key));
+            let keys = || {
+                shard.attached_keys(lease).take_while(is_before_end).filter(|key| is_claimed(key))
+            };
             let keys_max = first_keys(keys().map(|key| &key[..]), limit).unwrap_or(usize::MAX);
             let keys: Vec<Bytes> = keys().take(keys_max).map(AttachedKey::to_bytes).collect();
             count += keys.len();

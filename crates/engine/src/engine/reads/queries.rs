@@ -138,9 +138,11 @@ impl ShardsQueries {
         };
         let meter = Meter::for_turn(turn_keys, usize::MAX);
         let leases = search.leases.as_deref();
+        let ranges = &search.forbidden.ranges;
         while progress.lane_index < core.lanes.len() {
-            let attached = core.lanes[progress.lane_index].shard.attached();
-            match progress.in_shard.proceed(attached, leases, &search.forbidden.ranges, &meter) {
+            let shard = &core.lanes[progress.lane_index].shard;
+            match progress.in_shard.proceed(shard.attached(), shard.store(), leases, ranges, &meter)
+            {
                 Some(true) => return Some(true),
                 Some(false) => {
                     progress.lane_index += 1;
@@ -220,7 +222,7 @@ impl ShardsQueries {
 /// Lists the keys that `lease` had at revision `at` in this core's shards.
 fn keys_of(core: &Core, lease: LeaseId, at: Revision) -> ShardsReply {
     let shards = || core.lanes.iter().map(|state| &state.shard);
-    let attached = shards().flat_map(|shard| shard.attached().keys(lease));
+    let attached = shards().flat_map(|shard| shard.attached_keys(lease));
     if !can_list(core, attached.map(|key| &key[..])) {
         return ShardsReply::TooManyKeys;
     }

@@ -33,7 +33,7 @@ impl Core {
         let state = &self.lanes[index];
         let is_owned = |key| self.control.map.lane_of(key) == state.lane();
         state.latches.is_idle()
-            && state.moving.is_none()
+            && state.arriving.is_none()
             && request.sole_key().is_some_and(is_owned)
     }
 

@@ -53,7 +53,12 @@ fn a_large_range_is_read_at_one_revision_despite_concurrent_changes() {
     assert!(versions(&node) > KEYS);
     drop(large);
     node.tick(1000);
-    assert_eq!(versions(&node), KEYS / 2);
+    // The move has sealed the garbage, so the checkpoint that follows it frees that.
+    node.finish_build();
+    assert_eq!(versions(&node), 0);
+    let checkpoint = node.engines[0].core.lanes[0].shard.store().checkpoint().expect("swapped in");
+    let blocks = &checkpoint.contents().blocks;
+    assert_eq!(blocks.iter().map(|block| block.versions as usize).sum::<usize>(), KEYS / 2);
 }
 
 #[test]

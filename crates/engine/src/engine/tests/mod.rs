@@ -13,7 +13,6 @@ mod alarms;
 mod allowances;
 mod auth;
 mod auto_compact;
-mod balance;
 mod checkpointing;
 mod corruption;
 mod cross_shard;
@@ -129,7 +128,6 @@ impl Node {
                     checkpoint_bytes: u64::MAX,
                     scales_wal_limit: true,
                     memory: Memory::ample(u64::MAX),
-                    chunk_bytes: usize::MAX,
                     raft_tick_ms: 100,
                     hub: HubConfig::default(),
                     priority: crate::lane::DEFAULT_PRIORITY,

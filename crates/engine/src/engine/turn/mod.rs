@@ -67,8 +67,6 @@ pub struct EngineSettings {
     pub scales_wal_limit: bool,
     /// The memory at startup. [`Input::Memory`] updates it.
     pub memory: Memory,
-    /// Approximate chunk size for range moves.
-    pub chunk_bytes: usize,
     /// The Raft tick interval, a tenth of the election timeout. Must be at least the
     /// [`Input::Tick`] interval.
     pub raft_tick_ms: u64,

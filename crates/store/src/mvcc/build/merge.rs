@@ -27,7 +27,7 @@ use super::segments::{NewPlaces, SegmentWriter};
 use super::{Builder, Cleaning, Sink, is_garbage, with_next};
 use crate::types::{KeyRange, Revision};
 
-/// The input of a build. The layers must have disjoint keys, and their versions must be newer than
+/// The input of a build. The layers may be in any order, and their versions must be newer than
 /// the previous checkpoint's. If `previous` is a partial checkpoint, it must come from an earlier
 /// build of the same layers.
 pub struct Build<'a> {
@@ -141,14 +141,14 @@ impl<'a> Build<'a> {
     ) -> Result<SegmentUse, S::Error> {
         let stores_old_values = self.has_space_for_old_values();
         let mut values = Vec::new();
-        for entry in self.new_keys() {
-            let superseded = self.previous.and_then(|checkpoint| checkpoint.latest(entry.key()));
+        for new in self.new_keys() {
+            let superseded = self.previous.and_then(|checkpoint| checkpoint.latest(new.key()));
             // A superseded value is rarely read, so evict it to make room in the cache for the new
             // values.
             if let Some(replaced) = superseded.and_then(|version| version.stored()) {
                 self.settings.cache.remove(&replaced);
             }
-            for (version, next) in with_next(superseded.into_iter().chain(versions(entry)), None) {
+            for (version, next) in with_next(superseded.into_iter().chain(new.versions()), None) {
                 let Value::Loaded(bytes) = version.value else { continue };
                 let is_latest = next.is_none();
                 if self.settings.is_stored(bytes.len(), stores_old_values && !is_latest)
@@ -264,7 +264,7 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
             let key = old.key();
             self.add_new_keys(Some(key))?;
             let new = if self.new_keys.key() == Some(key) { self.new_keys.next() } else { None };
-            let new_versions = new.into_iter().flat_map(versions);
+            let new_versions = new.into_iter().flat_map(NewKey::versions);
             self.add_versions(key, old.last_part().chain(new_versions), None)?;
             self.builder.end_key()?;
             cursor.advance();
@@ -275,8 +275,8 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
     /// Adds the layers' remaining keys before `end`. None of them may be in the old checkpoint.
     fn add_new_keys(&mut self, end: Option<&[u8]>) -> Result<(), S::Error> {
         while let Some(key) = self.new_keys.key_before(end) {
-            let entry = self.new_keys.next().expect("the key was just peeked");
-            self.add_versions(key, versions(entry), None)?;
+            let new = self.new_keys.next().expect("the key was just peeked");
+            self.add_versions(key, new.versions(), None)?;
             self.builder.end_key()?;
         }
         Ok(())
@@ -312,13 +312,29 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
     }
 }
 
-/// The versions of a key in a layer, oldest first.
-fn versions(entry: &KeyEntry) -> impl Iterator<Item = VersionRef<'_>> {
-    (0..).map_while(|index| entry.versions.get(index)).map(|version| version.view(entry.key()))
+/// A key's entries in the layers, oldest first.
+struct NewKey<'a> {
+    first: &'a KeyEntry,
+    /// Empty unless a range move has sealed a layer with this key.
+    later: Vec<&'a KeyEntry>,
+}
+
+impl<'a> NewKey<'a> {
+    fn key(&self) -> &'a [u8] {
+        self.first.key()
+    }
+
+    fn versions(self) -> impl Iterator<Item = VersionRef<'a>> {
+        [self.first].into_iter().chain(self.later).flat_map(|entry| {
+            let versions = (0..).map_while(|index| entry.versions.get(index));
+            versions.map(|version| version.view(entry.key()))
+        })
+    }
 }
 
 /// Merges the keys of all layers.
 struct SortedMerge<'a> {
+    /// Oldest layer first.
     cursors: Vec<LayerCursor<'a>>,
     /// A min-heap of each cursor's next key, with the cursor's index.
     next: BinaryHeap<Reverse<(&'a [u8], usize)>>,
@@ -326,6 +342,8 @@ struct SortedMerge<'a> {
 
 impl<'a> SortedMerge<'a> {
     fn new(layers: &[&'a Layer], start: &[u8]) -> SortedMerge<'a> {
+        let mut layers = layers.to_vec();
+        layers.sort_by_key(|layer| layer.latest_revision());
         let cursors: Vec<_> = layers.iter().map(|layer| layer.cursor(start, None, false)).collect();
         let mut next = BinaryHeap::new();
         for (number, cursor) in cursors.iter().enumerate() {
@@ -348,12 +366,8 @@ impl<'a> SortedMerge<'a> {
             _ => Some(key),
         }
     }
-}
 
-impl<'a> Iterator for SortedMerge<'a> {
-    type Item = &'a KeyEntry;
-
-    fn next(&mut self) -> Option<&'a KeyEntry> {
+    fn next_entry(&mut self) -> Option<&'a KeyEntry> {
         let Reverse((_, number)) = self.next.pop()?;
         let cursor = &mut self.cursors[number];
         let entry = cursor.peek();
@@ -362,5 +376,17 @@ impl<'a> Iterator for SortedMerge<'a> {
             self.next.push(Reverse((following.key(), number)));
         }
         entry
+    }
+}
+
+impl<'a> Iterator for SortedMerge<'a> {
+    type Item = NewKey<'a>;
+
+    fn next(&mut self) -> Option<NewKey<'a>> {
+        let mut new = NewKey { first: self.next_entry()?, later: Vec::new() };
+        while self.key() == Some(new.key()) {
+            new.later.extend(self.next_entry());
+        }
+        Some(new)
     }
 }

@@ -185,7 +185,7 @@ fn an_old_version_takes_few_bytes_of_memory() {
             store.put((Revision(at), 0), key.as_bytes(), value.as_bytes(), LeaseId(7));
             if at % 25_000 == 0 {
                 store.freeze(Revision(at));
-                let frozen = store.frozen().expect("frozen");
+                let frozen = &store.frozen()[0];
                 let checkpoint = checkpoints.build(Revision(at), &[frozen], Revision::ZERO);
                 store.swap(checkpoint);
             }

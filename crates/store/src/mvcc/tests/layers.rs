@@ -27,7 +27,7 @@ fn frozen_at_5() -> Store {
 fn layers_are_invisible_to_readers() {
     let mut store = frozen_at_5();
     let all = KeyRange::all();
-    assert_eq!(store.frozen().map(|layer| layer.versions()), Some(4));
+    assert_eq!(store.frozen()[0].versions(), 4);
     assert_eq!(store.versions(), 7);
     assert_eq!(scan(&store, &all, None), "a=3 2/7/3");
     assert_eq!(scan(&store, &all, Some(7)), "a=3 2/7/3, b=1 3/3/1");
@@ -98,10 +98,10 @@ fn freezing_below_the_collection_bound_panics() {
 /// `frozen_at_5` after its checkpoint.
 fn checkpointed_at_5() -> Store {
     let mut store = frozen_at_5();
-    let frozen = store.frozen().expect("frozen").clone();
+    let frozen = store.frozen().remove(0);
     let checkpoint = Checkpoints::default().build(Revision(5), &[&*frozen], Revision::ZERO);
-    assert!(Arc::ptr_eq(&store.swap(checkpoint).layer, &frozen));
-    assert!(store.frozen().is_none());
+    assert!(Arc::ptr_eq(&store.swap(checkpoint).layers[0], &frozen));
+    assert!(store.frozen().is_empty());
     store
 }
 
@@ -136,19 +136,14 @@ fn a_store_reads_only_owned_keys_from_the_checkpoint() {
 }
 
 #[test]
-fn a_prefix_is_recounted_after_each_checkpoint_during_a_range_move() {
-    let (from, mut to) = (frozen_at_5(), empty_frozen_at(1));
+fn a_prefix_is_recounted_after_a_range_move() {
+    let (mut from, mut to) = (frozen_at_5(), empty_frozen_at(5));
     let mut table = Table::default();
     table.apply(&[Limit { kind: Kind::Keys.into(), max: 10, ..Limit::default() }]);
     let tenants = Tenants::new(&table, &MeterTable::default(), []);
     to.set_tenants(&tenants);
-    to.own(vec![range("b", "c")]);
-    drop(to.swap(Checkpoints::default().build(Revision(1), &[], Revision::ZERO)));
     assert!(!to.count_prefixes(usize::MAX));
-    to.freeze(Revision(5));
-    let checkpoint =
-        Checkpoints::default().build(Revision(5), &[&**from.frozen().unwrap()], Revision::ZERO);
-    drop(to.swap(checkpoint));
+    hand_over(&mut from, &mut to, &range("a", "b"));
     assert!(!to.count_prefixes(usize::MAX));
     assert_eq!(tenants.report()[0].used, 1);
 }
@@ -158,19 +153,20 @@ fn swap_returns_the_replaced_layers() {
     let mut store = checkpointed_at_5();
     let before = Arc::downgrade(store.checkpoint().expect("a checkpoint"));
     store.freeze(Revision(5));
-    let frozen = store.frozen().expect("frozen").clone();
+    let frozen = store.frozen().remove(0);
     let checkpoint = Checkpoints::default().build(Revision(5), &[&*frozen], Revision::ZERO);
     let replaced = store.swap(checkpoint);
-    assert!(Arc::ptr_eq(&replaced.layer, &frozen));
+    assert!(Arc::ptr_eq(&replaced.layers[0], &frozen));
     assert_eq!(before.strong_count(), 1, "the caller holds the last reference");
     drop(replaced);
     assert_eq!(before.strong_count(), 0);
 }
 
-/// Moves `keys` in one chunk.
+/// Moves `keys` from a store that has all keys to one that has none.
 fn hand_over(from: &mut Store, to: &mut Store, keys: &KeyRange) {
-    to.import(from.export(keys, usize::MAX));
-    assert_eq!(from.first_key(keys), None);
+    to.import(from.export(keys, from.highest()));
+    from.own(KeyRange::all().without(keys).collect());
+    to.own(vec![keys.clone()]);
 }
 
 fn empty_frozen_at(at: i64) -> Store {
@@ -180,23 +176,27 @@ fn empty_frozen_at(at: i64) -> Store {
 }
 
 #[test]
-fn frozen_versions_move_by_reference() {
+fn versions_move_by_reference() {
     let (mut from, mut to, all) = (frozen_at_5(), empty_frozen_at(5), KeyRange::all());
     hand_over(&mut from, &mut to, &range("b", "c"));
     assert_eq!(history(&from, &all, 1, 9), "a=1 2/2/1, c=1 4/4/1, -c 5, a=2 2/6/2, a=3 2/7/3");
     assert_eq!(history(&to, &all, 1, 9), "b=1 3/3/1, -b 8");
-    assert_eq!((from.versions(), to.versions()), (6, 1), "only the tombstone has moved");
-    hand_over(&mut to, &mut from, &range("b", "c"));
-    assert_eq!(from.frozen_parts(&all).len(), 1, "reads take the fast path again");
+    assert_eq!((from.versions(), to.versions()), (7, 0), "nothing was copied");
+    put(&mut to, 9, "b", "2");
+    put(&mut from, 10, "a", "4");
+    from.import(to.export(&range("b", "c"), Revision(10)));
+    from.own(vec![all.clone()]);
+    assert_eq!(history(&from, &all, 7, 10), "a=3 2/7/3, -b 8, b=2 9/9/1, a=4 2/10/4");
+    assert_eq!(from.sealed.len(), 3, "a layer that returns is read once");
 }
 
 #[test]
 fn swap_returns_the_layers_of_other_stores() {
     let (mut from, mut to) = (frozen_at_5(), empty_frozen_at(5));
     hand_over(&mut from, &mut to, &range("b", "c"));
-    let layer = Arc::downgrade(from.frozen().expect("frozen"));
+    let layer = Arc::downgrade(&from.frozen()[0]);
     let checkpoint =
-        Checkpoints::default().build(Revision(5), &[&**from.frozen().unwrap()], Revision::ZERO);
+        Checkpoints::default().build(Revision(5), &[&*from.frozen()[0]], Revision::ZERO);
     drop(from.swap(Arc::clone(&checkpoint)));
     let replaced = to.swap(checkpoint);
     assert_eq!(layer.strong_count(), 1, "the caller holds the last reference");
@@ -243,7 +243,7 @@ fn garbage_in_the_checkpoint_does_not_count_as_in_use() {
         store.put((Revision(at), 1), b"b", &[0; 99], NONE);
     }
     store.freeze(Revision(11));
-    let frozen = store.frozen().expect("frozen").clone();
+    let frozen = store.frozen().remove(0);
     store.swap(Checkpoints::default().build(Revision(11), &[&*frozen], Revision::ZERO));
     assert_eq!(store.bytes_in_use(), 2_000);
     collect_all(&mut store, 11);
@@ -261,7 +261,7 @@ fn highest_covers_keys_acquired_through_the_checkpoint() {
         other.put((Revision(at), 0), b"a", b"", NONE);
     }
     other.freeze(Revision(11));
-    let frozen = other.frozen().expect("frozen").clone();
+    let frozen = other.frozen().remove(0);
     let mut store = Store::default();
     store.own(Vec::new());
     store.freeze(Revision(11));
@@ -295,7 +295,7 @@ fn the_first_item_of_a_queue_is_found_without_visiting_the_deleted_ones() {
             match layer {
                 "c" => {
                     store.freeze(Revision(highest));
-                    let frozen = Arc::clone(store.frozen().unwrap());
+                    let frozen = store.frozen().remove(0);
                     store.swap(checkpoints.build(Revision(highest), &[&*frozen], Revision::ZERO));
                 }
                 "f" => store.freeze(Revision(highest)),

@@ -103,8 +103,6 @@ fn all_etcd_range_forms_are_supported() {
     assert_eq!(scan(&store, &range("c", "a"), None), "");
     assert_eq!(scan(&store, &range("bb", "\0"), Some(5)), "bb=v 4/4/1, c=v 5/5/1");
     assert_eq!(scan(&store, &range("\0", "\0"), Some(3)), "a=v 3/3/1, b=v 2/2/1");
-    assert_eq!(store.first_key(&range("bc", "\0")), Some(&b"c"[..]), "a tombstone is a version");
-    assert_eq!(store.first_key(&range("d", "\0")), None);
     let mut seen = 0;
     store.scan(&KeyRange::all(), None, &mut |_| {
         seen += 1;
@@ -195,7 +193,7 @@ fn compaction_keeps_the_latest_version_and_a_tombstone_at_its_revision() {
     put(&mut store, 9, "d", "1");
     collect_all(&mut store, 8);
     assert_eq!(history(&store, &KeyRange::all(), 1, 9), "a=3 2/8/3, d=1 9/9/1");
-    assert_eq!(store.first_key(&range("b", "d")), None);
+    assert!(!store.active.has_key_in(&range("b", "d")));
     collect_all(&mut store, 3);
     assert_eq!(store.compacted, Revision(8), "the compaction revision never decreases");
 }
@@ -237,40 +235,19 @@ fn a_rollback_leaves_no_trace() {
 }
 
 #[test]
-fn keys_move_in_chunks_with_their_history() {
+fn a_move_leaves_the_uncommitted_versions_where_a_rollback_finds_them() {
     let (mut from, mut to) = (Store::default(), Store::default());
-    for at in 2..102 {
-        put(&mut from, at, "busy", "some value");
-    }
-    for at in 102..152 {
-        from.put((Revision(at), 0), b"leased", b"v", LeaseId(at - 144));
-    }
-    put(&mut from, 153, "stays", "v");
-    delete(&mut from, 154, "busy");
+    put(&mut from, 2, "a", "1");
+    put(&mut from, 3, "z", "1");
+    put(&mut from, 4, "z", "2");
     let keys = range("a", "m");
-    let mut chunks = 0;
-    while from.first_key(&keys).is_some() {
-        let chunk = from.export(&keys, 500);
-        assert!(!chunk.is_empty() && chunk.bytes() < 1_000, "{chunk:?}");
-        to.import(chunk);
-        chunks += 1;
-    }
-    assert!(chunks > 5, "{chunks} chunks");
-    assert_eq!(to.latest(b"leased").unwrap().lease, LeaseId(7));
-    assert!(from.export(&keys, 500).is_empty());
-    assert_eq!(scan(&from, &KeyRange::all(), None), "stays=v 153/153/1");
-    assert_eq!(scan(&to, &KeyRange::all(), Some(50)), "busy=some value 2/50/49");
-    assert_eq!(scan(&to, &KeyRange::all(), None), "leased=v 102/151/50");
-    assert_eq!((from.versions(), to.versions()), (1, 151));
-    assert_eq!(to.highest(), Revision(154));
-    // Imported versions are collected like all others.
-    let mut collected = Store::default();
-    collect_all(&mut collected, 154);
-    while to.first_key(&keys).is_some() {
-        collected.import(to.export(&keys, 500));
-    }
-    assert_eq!(history(&collected, &KeyRange::all(), 1, 200), "leased=v 102/151/50, -busy 154");
-    assert_eq!((to.versions(), to.bytes_in_use()), (0, 0));
+    to.import(from.export(&keys, Revision(3)));
+    from.own(KeyRange::all().without(&keys).collect());
+    to.own(vec![keys]);
+    assert_eq!(scan(&from, &KeyRange::all(), None), "z=2 3/4/2");
+    from.drop_above(Revision(3));
+    assert_eq!(scan(&from, &KeyRange::all(), None), "z=1 3/3/1");
+    assert_eq!(scan(&to, &KeyRange::all(), None), "a=1 2/2/1");
 }
 
 #[test]

@@ -49,8 +49,7 @@ impl Member {
     fn checkpoint(&mut self) -> Vec<u8> {
         let (at, compacted) = (self.store.highest(), self.store.compacted);
         self.store.freeze(at);
-        let checkpoint =
-            self.checkpoints.build(at, &[&**self.store.frozen().expect("frozen")], compacted);
+        let checkpoint = self.checkpoints.build(at, &[&*self.store.frozen()[0]], compacted);
         self.store.swap(checkpoint);
         take(&mut self.checkpoints.disk.appended)
     }

@@ -65,6 +65,9 @@ pub struct CheckpointDirector {
     /// Whether the latest checkpoint or the one in progress has pinned garbage, as last passed to
     /// `Pins::set_behind`. Stays set until a checkpoint without such garbage is complete.
     has_pinned_garbage: bool,
+    /// The moves of sealed layers since the last freeze, and those that the checkpoint in progress covers.
+    moves_since_freeze: usize,
+    frozen_moves: usize,
     shutdown: Shutdown,
 }
 
@@ -109,6 +112,8 @@ impl CheckpointDirector {
             defragmentation: None,
             finished_defragmentation: None,
             has_pinned_garbage: false,
+            moves_since_freeze: 0,
+            frozen_moves: 0,
             shutdown: Shutdown::default(),
         }
     }
@@ -213,6 +218,7 @@ impl CheckpointDirector {
             return core.want_turn();
         };
         self.properties.keeps_pinned = compacted < core.control.compacted;
+        self.frozen_moves = std::mem::take(&mut self.moves_since_freeze);
         let mut control = Vec::new();
         let release = core.release();
         for record in core.control.controls() {
@@ -370,6 +376,7 @@ impl CheckpointDirector {
             return self.start_build(build, fx);
         }
         self.stage = Stage::Idle;
+        self.frozen_moves = 0;
         self.policy.on_finished(core.now_ms());
         core.want_turn();
         if let Some((mut defragmentation, result)) = self.finished_defragmentation.take() {

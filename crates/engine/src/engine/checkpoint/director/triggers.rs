@@ -59,7 +59,7 @@ impl CheckpointDirector {
         }
     }
 
-    /// Why the files need a checkpoint, if they do.
+    /// Why a checkpoint is needed regardless of the growth, if it is.
     fn needed(&mut self, core: &Core, releases: &BTreeMap<u64, Release>) -> Option<&'static str> {
         let latest = self.latest.as_deref();
         if latest.is_some_and(Checkpoint::needs_repair) {
@@ -78,6 +78,9 @@ impl CheckpointDirector {
             && self.has_newer_formats(core, releases)
         {
             return Some("the cluster is being downgraded");
+        }
+        if self.moves_since_freeze > 0 {
+            return Some("a range has moved");
         }
         None
     }
@@ -173,12 +176,15 @@ impl CheckpointDirector {
         }
     }
 
-    /// Starts a checkpoint for a range move that would otherwise have to send too many
-    /// uncheckpointed versions to another core.
-    pub fn begin_before_move(&mut self, core: &mut Core, fx: &mut Effects) {
-        if self.stage.is_idle() {
-            self.begin(Reason::Request("a range is about to move"), core, fx);
-        }
+    /// Called after a hand-over of sealed layers, which makes a checkpoint due. Until then, reads
+    /// consult those layers, and a compaction cannot free the garbage in them.
+    pub fn layers_moved(&mut self) {
+        self.moves_since_freeze += 1;
+    }
+
+    /// An upper bound on the layers that range moves have sealed, and no checkpoint has replaced.
+    pub fn sealed_layers(&self) -> usize {
+        self.moves_since_freeze + self.frozen_moves
     }
 
     /// Starts a checkpoint if a peer needs to copy one, or the growth has reached a threshold. Called

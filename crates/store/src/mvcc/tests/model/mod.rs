@@ -211,9 +211,8 @@ impl World {
         let more = self.store.collect(upto, budget);
         assert!(before - self.store.versions() <= budget, "a step must respect its budget");
         if !more {
-            let frozen = self.store.frozen().map_or(0, |layer| layer.versions());
             let kept = self.model.kept(self.floor);
-            assert_eq!(self.store.versions() - frozen, kept.len(), "all garbage is gone");
+            assert_eq!(self.store.active.versions(), kept.len(), "all garbage is gone");
             if self.floor == Revision::ZERO {
                 let bytes: usize = kept.iter().map(|row| row.key.len() + row.value.len()).sum();
                 assert_eq!(self.store.bytes_in_use(), bytes as i64);
@@ -239,7 +238,7 @@ impl World {
     /// Freezes the active layer, or, if one is frozen, swaps in a new checkpoint, which may be
     /// partial.
     fn checkpoint(&mut self) {
-        let Some(frozen) = self.store.frozen().cloned() else {
+        let Some(frozen) = self.store.frozen().pop() else {
             let at = self.readable().max(self.floor).max(self.store.collected());
             self.store.freeze(at);
             self.floor = at;
@@ -254,8 +253,7 @@ impl World {
             let checkpoint = self.checkpoints.step(self.floor, &[&*frozen], compacted);
             let sizes = |store: &Store| (store.logical_bytes(), store.bytes_in_use());
             let before = sizes(&self.store);
-            let layer = self.store.swap(Arc::clone(&checkpoint)).layer;
-            assert!(Arc::ptr_eq(&layer, &frozen));
+            self.store.swap(Arc::clone(&checkpoint));
             if !checkpoint.is_partial() {
                 self.complete = Some(checkpoint);
                 self.swaps += 1;
@@ -287,42 +285,6 @@ impl World {
             self.store.apply(at, &key, change.borrowed());
         }
         self.store.compact(self.model.compacted);
-    }
-
-    /// Moves keys to another store and back, in randomly sized chunks.
-    fn move_range_and_back(&mut self) {
-        let (range, at) = (self.range(), self.readable());
-        let mut other = Store::default();
-        if let Some(checkpoint) = self.store.checkpoint() {
-            other.set_checkpoint(checkpoint.clone());
-        }
-        if self.store.frozen().is_some() {
-            other.freeze(self.floor);
-        }
-        other.compact(Revision(self.random.index(self.model.compacted.0 as usize + 1) as i64));
-        other.own(vec![range.clone()]);
-        self.store.own(complement(&range));
-        while self.store.first_key(&range).is_some() {
-            let size = self.random.index(3_000);
-            other.import(self.store.export(&range, size));
-            if self.random.percent(30) {
-                other.collect(self.model.compacted, self.random.index(20));
-            }
-        }
-        assert_eq!(self.store.count(&range, None), 0);
-        let mut rows = Vec::new();
-        other.scan(&KeyRange::all(), Some(at), &mut |v| {
-            rows.push(row(other.checkpoint().map(|checkpoint| &**checkpoint), v));
-            true
-        });
-        assert_eq!(rows, self.model.scan(&range, at));
-        while other.first_key(&KeyRange::all()).is_some() {
-            let size = self.random.index(3_000);
-            self.store.import(other.export(&KeyRange::all(), size));
-        }
-        other.own(Vec::new());
-        self.store.own(vec![KeyRange::all()]);
-        assert_eq!((other.versions(), other.bytes_in_use()), (0, 0));
     }
 
     fn check(&mut self) {
@@ -441,15 +403,6 @@ impl World {
     }
 }
 
-fn complement(range: &KeyRange) -> Vec<KeyRange> {
-    if range.is_empty() {
-        return vec![KeyRange::all()];
-    }
-    let before = KeyRange { start: Vec::new(), end: Some(range.start.clone()) };
-    let after = range.end.clone().map(|start| KeyRange { start, end: None });
-    [before].into_iter().chain(after).filter(|part| !part.is_empty()).collect()
-}
-
 /// `checkpoint` is the chance, per thousand, that a step also advances a checkpoint or restarts.
 fn run(seed: u64, keys: usize, steps: usize, value_max: usize, checkpoint: usize) -> usize {
     let mut world = World::new(seed, keys, value_max);
@@ -465,7 +418,6 @@ fn run(seed: u64, keys: usize, steps: usize, value_max: usize, checkpoint: usize
             0..6 => world.compact(),
             6..150 => world.collect(),
             150..154 => world.drop_above(),
-            154..156 => world.move_range_and_back(),
             _ => world.write(&[KeyRange::all()]),
         }
         if step % check_every == 0 {

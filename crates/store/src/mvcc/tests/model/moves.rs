@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use cored_random::Random;
 
-use super::{World, checkpoints, complement};
+use super::{World, checkpoints};
 use crate::mvcc::tests::{Checkpoints, read_missing};
-use crate::mvcc::{HashWalk, Layer, Store};
+use crate::mvcc::{HashWalk, Layer};
 use crate::types::{KeyRange, Revision};
 
 struct Member {
@@ -20,6 +20,7 @@ struct Member {
     checkpoints: Checkpoints,
     /// The layers for the build, as of the freeze.
     frozen: Vec<Arc<Layer>>,
+    frozen_at: Revision,
     frozen_moves: usize,
 }
 
@@ -35,7 +36,15 @@ impl Member {
         };
         let shards = owned.iter().map(world).collect();
         let checkpoints = checkpoints(seed);
-        Member { random, shards, owned, checkpoints, frozen: Vec::new(), frozen_moves: 0 }
+        Member {
+            random,
+            shards,
+            owned,
+            checkpoints,
+            frozen: Vec::new(),
+            frozen_at: Revision::ZERO,
+            frozen_moves: 0,
+        }
     }
 
     fn any(&mut self) -> &mut World {
@@ -76,24 +85,27 @@ impl Member {
             for shard in &mut self.shards {
                 shard.store.freeze(at);
                 shard.floor = at;
-                self.frozen.extend(shard.store.frozen().cloned());
+                self.frozen.extend(shard.store.frozen());
             }
+            self.frozen_at = at;
             return;
         }
         let layers: Vec<&Layer> = self.frozen.iter().map(|layer| &**layer).collect();
-        self.checkpoints.vary(&mut self.random);
-        let checkpoint = self.checkpoints.build(floor, &layers, compacted.min(floor));
+        if self.checkpoints.loading.is_none() {
+            self.checkpoints.vary(&mut self.random);
+        }
+        let checkpoint =
+            self.checkpoints.step(self.frozen_at, &layers, compacted.min(self.frozen_at));
         let references = |layers: &[Arc<Layer>]| layers.iter().map(Arc::strong_count).sum();
         let before: usize = references(&self.frozen);
         let swap = |shard: &mut World| shard.store.swap(Arc::clone(&checkpoint));
         let replaced: Vec<_> = self.shards.iter_mut().map(swap).collect();
         assert_eq!(references(&self.frozen), before, "a swap drops no reference");
-        for (replaced, layer) in replaced.iter().zip(&self.frozen) {
-            assert!(Arc::ptr_eq(&replaced.layer, layer));
-        }
         drop(replaced);
-        assert_eq!(references(&self.frozen), self.frozen.len(), "the stores keep no reference");
-        self.frozen.clear();
+        if !checkpoint.is_partial() {
+            assert_eq!(references(&self.frozen), self.frozen.len(), "no store keeps a reference");
+            self.frozen.clear();
+        }
     }
 
     fn move_range(&mut self) {
@@ -104,29 +116,22 @@ impl Member {
         let owned = &self.owned[from];
         let candidates = owned.iter().cycle().skip(skip).take(owned.len());
         let Some(range) = candidates.filter_map(|it| it.intersect(&wanted)).next() else { return };
-        self.reassign(&range, from, to);
-        while self.random.percent(15) {
-            self.checkpoint();
-        }
         let revision = self.shards[0].revision;
-        let mut walks = [(); 2].map(|()| HashWalk::new(revision, revision, revision));
+        // Versions of other keys may still be uncommitted.
+        let history = self.shards[from].model.history(&range, Revision::ZERO, Revision::MAX);
+        let at = self.any().readable().max(self.shards[0].floor);
+        let at = history.last().map_or(at, |row| at.max(row.at.0));
+        self.shards.iter_mut().for_each(|shard| shard.floor = at);
+        let sizes = |it: &World| [it.store.versions(), it.store.active.logical_bytes()];
+        let before = sizes(&self.shards[to]);
+        let moved = self.shards[from].store.export(&range, at);
+        self.shards[to].store.import(moved);
+        self.reassign(&range, from, to);
+        assert_eq!(sizes(&self.shards[to]), before, "nothing is copied");
         let [source, target] = self.shards.get_disjoint_mut([from, to]).expect("two shards");
-        loop {
-            let sizes = |it: &Store| [it.versions(), it.logical_bytes()];
-            let (kept, had) = (sizes(&source.store), sizes(&target.store));
-            target.store.import(source.store.export(&range, self.random.index(600)));
-            let (keeps, has) = (sizes(&source.store), sizes(&target.store));
-            // An import may drop garbage.
-            assert!((0..2).all(|at| keeps[at] + has[at] <= kept[at] + had[at]), "counted twice");
-            // The result of a walk that spans a move is discarded, but it must not panic.
-            for (store, walk) in [&mut source.store, &mut target.store].into_iter().zip(&mut walks)
-            {
-                store.hash_records(walk, 5, &mut |_, _| {});
-                read_missing(store);
-            }
-            if source.store.first_key(&range).is_none() {
-                break;
-            }
+        for store in [&mut source.store, &mut target.store] {
+            store.hash_records(&mut HashWalk::new(revision, revision, revision), 5, &mut |_, _| {});
+            read_missing(store);
         }
         let moved = source.model.keys.extract_if(.., |key, _| range.contains(key));
         target.model.keys.extend(moved);
@@ -137,9 +142,7 @@ impl Member {
 
     /// Changes the range map. Joins adjacent ranges, so that a later move can span several parts.
     fn reassign(&mut self, range: &KeyRange, from: usize, to: usize) {
-        let rest = complement(range);
-        let pieces = |it| rest.iter().filter_map(move |side| side.intersect(it));
-        self.owned[from] = self.owned[from].iter().flat_map(pieces).collect();
+        self.owned[from] = self.owned[from].iter().flat_map(|it| it.without(range)).collect();
         self.owned[to].push(range.clone());
         self.owned[to].sort();
         self.owned[to].dedup_by(|upper, lower| {
@@ -165,7 +168,6 @@ impl Member {
         let readable = shard.model.history(&all, shard.model.compacted, Revision::MAX);
         let latest = readable.last().map_or(Revision::ZERO, |row| row.at.0);
         assert!((latest..=shard.revision).contains(&store.highest()));
-        assert_eq!(store.frozen().map(Arc::as_ptr), self.frozen.get(at).map(Arc::as_ptr));
         assert_eq!(store.checkpoint().and_then(|checkpoint| checkpoint.fault()), None);
     }
 }
@@ -177,8 +179,8 @@ fn run(seed: u64, shards: usize, keys: usize, steps: usize) -> usize {
         match member.random.index(1_000) {
             0..4 => member.compact(),
             4..8 => member.drop_above(),
-            8..16 => member.checkpoint(),
-            16..80 => member.move_range(),
+            8..40 => member.checkpoint(),
+            40..80 => member.move_range(),
             80..140 => member.collect(),
             140..200 => {
                 let at = member.random.index(shards);

@@ -597,7 +597,7 @@ impl World {
         panic!("the messages never settled");
     }
 
-    fn check_end(&self) {
+    fn check_end(&mut self) {
         let mut live = BTreeSet::new();
         for client in self.clients.values().filter(|client| client.open) {
             assert!(client.pending_creates.is_empty(), "a request got no response");
@@ -614,7 +614,7 @@ impl World {
         let watchers: usize =
             open.map(|client| client.watching.len() + client.compacted_ids.len()).sum();
         assert_eq!(counts.watchers, watchers);
-        let most = self.shards.iter().map(|shard| shard.registry.len()).max().unwrap_or(0);
+        let most = self.shards.iter_mut().map(|shard| shard.registry.len()).max().unwrap_or(0);
         assert!(most <= watchers, "{most} are registered, {watchers} are watching");
     }
 }
