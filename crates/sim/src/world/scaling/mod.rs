@@ -6,6 +6,8 @@
 
 mod bench;
 #[cfg(test)]
+mod pauses;
+#[cfg(test)]
 mod stalls;
 #[cfg(test)]
 mod tests;
