@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_client::{Call as _, Credentials, Endpoint, frame};
+use cored_client::{Call as _, Credentials, Endpoint, Socket, frame};
 use cored_http2::client::{Call, Channel, Error};
 use cored_http2::{Reason, RequestHead};
 use cored_proto::etcdserverpb::{
@@ -51,6 +51,21 @@ impl Target {
         let source = (index / endpoints).checked_rem(self.sources.len());
         (&self.endpoints[index % endpoints], source.map(|at| self.sources[at]))
     }
+
+    pub(crate) async fn dial(&self, index: u32) -> Result<Box<dyn Socket>, CallError> {
+        let (endpoint, source) = self.route(index);
+        let dialed = match source {
+            Some(source) => endpoint.dial_from(source).await,
+            None => endpoint.dial().await,
+        };
+        dialed.map_err(|error| {
+            let source = match error {
+                cored_client::Error::Connect(source) => source,
+                other => io::Error::other(other),
+            };
+            CallError::Connect { address: endpoint.address.clone(), source }
+        })
+    }
 }
 
 /// The gRPC methods that the workloads use.
@@ -68,7 +83,7 @@ pub enum Rpc {
 }
 
 /// The path of each [`Rpc`], in the order of the variants.
-const PATHS: [&str; 9] = [
+pub(crate) const PATHS: [&str; 9] = [
     RangeRequest::PATH,
     PutRequest::PATH,
     DeleteRangeRequest::PATH,
@@ -93,6 +108,8 @@ pub enum CallError {
     Http2(Error),
     #[error("not a gRPC response: {0}")]
     NotGrpc(String),
+    #[error("a call has failed; without --cheap, the reason is shown")]
+    NoMessage,
     #[error("reply: {0}")]
     Decode(#[from] prost::DecodeError),
 }
@@ -115,18 +132,8 @@ struct Session {
 
 impl Session {
     async fn open(target: &Target, index: u32) -> Result<Session, CallError> {
-        let (endpoint, source) = target.route(index);
-        let dialed = match source {
-            Some(source) => endpoint.dial_from(source).await,
-            None => endpoint.dial().await,
-        };
-        let socket = dialed.map_err(|error| {
-            let source = match error {
-                cored_client::Error::Connect(source) => source,
-                other => io::Error::other(other),
-            };
-            CallError::Connect { address: endpoint.address.clone(), source }
-        })?;
+        let socket = target.dial(index).await?;
+        let (endpoint, _) = target.route(index);
         let (client, driver) = Channel::new(socket, STREAM_WINDOW_BYTES, usize::MAX);
         tokio::task::spawn_local(driver);
         let headers = HeaderEncoder::new(&endpoint.address, &PATHS, target.call_timeout).into();

@@ -36,6 +36,7 @@ pub mod workload;
 pub mod readback;
 pub mod verify;
 
+pub mod cheap;
 pub mod client;
 pub mod endpoint;
 pub mod headers;

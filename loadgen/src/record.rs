@@ -2,9 +2,13 @@
 //! thread (see `run.rs`) collects it once per second.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
+use crate::client::CallError;
 use crate::workload::ResponseSummary;
 
 /// Shorter latencies are clamped to this.
@@ -151,6 +155,76 @@ impl Record {
             kind.rejected = 0;
         }
         self.errors.clear();
+    }
+}
+
+/// The results of a running thread, which the coordinator reads.
+#[derive(Debug)]
+pub struct ThreadStats {
+    record: Mutex<Record>,
+    completed: AtomicU64,
+    writes: AtomicU64,
+    written_at: AtomicI64,
+}
+
+impl ThreadStats {
+    pub fn new(kinds: usize) -> ThreadStats {
+        ThreadStats {
+            record: Mutex::new(Record::new(kinds)),
+            completed: AtomicU64::new(0),
+            writes: AtomicU64::new(0),
+            written_at: AtomicI64::new(0),
+        }
+    }
+
+    /// The measurements since the coordinator last collected them.
+    pub fn record(&self) -> MutexGuard<'_, Record> {
+        // If a thread has panicked, the run fails anyway, and the numbers are still consistent.
+        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Successful requests so far, warm-up included.
+    pub fn completed(&self) -> u64 {
+        self.completed.load(Ordering::Relaxed)
+    }
+
+    /// The successful requests that have written, warm-up included.
+    pub fn writes(&self) -> u64 {
+        self.writes.load(Ordering::Relaxed)
+    }
+
+    /// Counts a response. `latencies` are those since the request was due and since it was sent, or
+    /// `None` during the warm-up.
+    pub fn add(
+        &self,
+        kind: usize,
+        reply: Result<ResponseSummary, CallError>,
+        latencies: Option<(Duration, Duration)>,
+    ) {
+        if let Ok(reply) = &reply {
+            self.completed.fetch_add(1, Ordering::Relaxed);
+            if let Some(revision) = reply.written_at {
+                self.writes.fetch_add(1, Ordering::Relaxed);
+                self.written_at.fetch_max(revision, Ordering::Relaxed);
+            }
+        }
+        let Some((response, service)) = latencies else { return };
+        let response_ns = response.as_nanos() as u64;
+        let service_ns = service.as_nanos() as u64;
+        match reply {
+            Ok(reply) => self.record().succeeded(kind, response_ns, service_ns, &reply),
+            Err(error) => self.record().failed(kind, &error.to_string()),
+        }
+    }
+
+    /// The highest revision of a write so far, or 0.
+    pub fn written_at(&self) -> i64 {
+        self.written_at.load(Ordering::Relaxed)
+    }
+
+    /// Swaps the measurements with an empty record.
+    pub fn take(&self, empty: &mut Record) {
+        std::mem::swap(&mut *self.record(), empty);
     }
 }
 

@@ -192,7 +192,9 @@ impl Report<'_> {
             );
         }
         let is_range = |(name, kind): &(_, KindRecord)| *name == "range" && kind.ok > 0;
-        if self.rows().iter().any(|row| is_range(row) && row.1.keys == 0) {
+        // With `--cheap`, the keys are not counted.
+        if !self.job.plan.is_cheap && self.rows().iter().any(|row| is_range(row) && row.1.keys == 0)
+        {
             out.push_str("no range found a key: run the fill load first\n");
         }
         if self.is_behind() {

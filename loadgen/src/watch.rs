@@ -16,8 +16,8 @@ use tokio::sync::watch::Receiver;
 
 use crate::client::{CallError, Caller, Connection, Rpc, Target};
 use crate::pace::Timeline;
+use crate::record::ThreadStats;
 use crate::tag::read_tag;
-use crate::worker::ThreadStats;
 
 /// The watcher configuration, shared by all threads.
 #[derive(Clone, Debug)]

@@ -2,8 +2,8 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,12 +14,13 @@ use cored_random::Random;
 use prost::Message;
 use tokio::task::JoinHandle;
 
+use crate::cheap::CheapConnection;
 use crate::client::{CallError, Caller, Connection, Rpc, Target};
 use crate::pace::{Pace, Pacer, Timeline};
-use crate::record::Record;
+use crate::record::ThreadStats;
 use crate::schedule::{Arrivals, Schedule};
 use crate::verify::WriteLedger;
-use crate::workload::{Kind, Operation, ResponseSummary, Settings, Workload, Write};
+use crate::workload::{Kind, Operation, Settings, Workload, Write};
 
 /// How the requests of a run are timed.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -51,79 +52,11 @@ pub struct Plan {
     pub seed: u64,
     /// Whether clients record their acknowledged writes.
     pub verify: bool,
+    /// Whether the calls are made by [`CheapConnection`]s.
+    pub is_cheap: bool,
     /// The TTL of the leases that keepalives renew.
     pub lease_ttl_s: i64,
     pub settings: Arc<Settings>,
-}
-
-/// The results of a running thread, which the coordinator reads.
-#[derive(Debug)]
-pub struct ThreadStats {
-    record: Mutex<Record>,
-    completed: AtomicU64,
-    writes: AtomicU64,
-    written_at: AtomicI64,
-}
-
-impl ThreadStats {
-    pub fn new(kinds: usize) -> ThreadStats {
-        ThreadStats {
-            record: Mutex::new(Record::new(kinds)),
-            completed: AtomicU64::new(0),
-            writes: AtomicU64::new(0),
-            written_at: AtomicI64::new(0),
-        }
-    }
-
-    /// The measurements since the coordinator last collected them.
-    pub fn record(&self) -> MutexGuard<'_, Record> {
-        // If a thread has panicked, the run fails anyway, and the numbers are still consistent.
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Successful requests so far, warm-up included.
-    pub fn completed(&self) -> u64 {
-        self.completed.load(Ordering::Relaxed)
-    }
-
-    /// The successful requests that have written, warm-up included.
-    pub fn writes(&self) -> u64 {
-        self.writes.load(Ordering::Relaxed)
-    }
-
-    /// Counts a response. `latencies` are those since the request was due and since it was sent, or
-    /// `None` during the warm-up.
-    pub fn add(
-        &self,
-        kind: usize,
-        reply: Result<ResponseSummary, CallError>,
-        latencies: Option<(Duration, Duration)>,
-    ) {
-        if let Ok(reply) = &reply {
-            self.completed.fetch_add(1, Ordering::Relaxed);
-            if let Some(revision) = reply.written_at {
-                self.writes.fetch_add(1, Ordering::Relaxed);
-                self.written_at.fetch_max(revision, Ordering::Relaxed);
-            }
-        }
-        let Some((response, service)) = latencies else { return };
-        let response_ns = response.as_nanos() as u64;
-        let service_ns = service.as_nanos() as u64;
-        match reply {
-            Ok(reply) => self.record().succeeded(kind, response_ns, service_ns, &reply),
-            Err(error) => self.record().failed(kind, &error.to_string()),
-        }
-    }
-
-    /// The highest revision of a write so far, or 0.
-    pub fn written_at(&self) -> i64 {
-        self.written_at.load(Ordering::Relaxed)
-    }
-
-    /// Swaps the measurements with an empty record.
-    pub fn take(&self, empty: &mut Record) {
-        std::mem::swap(&mut *self.record(), empty);
-    }
 }
 
 /// The final results of a thread.
@@ -137,12 +70,13 @@ pub struct Outcome {
 }
 
 /// The connected clients of one thread.
-#[derive(Debug)]
 pub struct ClientThread {
     plan: Arc<Plan>,
     index: u32,
     stats: Arc<ThreadStats>,
     clients: Vec<Client>,
+    /// With `--cheap`, these replace the clients. Each has its index among all connections.
+    cheap: Vec<(u32, CheapConnection)>,
 }
 
 impl ClientThread {
@@ -154,6 +88,15 @@ impl ClientThread {
         stats: Arc<ThreadStats>,
     ) -> Result<ClientThread, CallError> {
         let share = (index..plan.conns).step_by(plan.threads as usize);
+        let mut cheap = Vec::new();
+        if plan.is_cheap {
+            for id in share {
+                let workload = Workload::new(Arc::clone(&plan.settings), plan.seed, id);
+                let opened = CheapConnection::open(&plan.target, id, workload, Arc::clone(&stats));
+                cheap.push((id, opened.await?));
+            }
+            return Ok(ClientThread { plan, index, stats, clients: Vec::new(), cheap });
+        }
         let connections = Connection::establish(&plan.target, share).await?;
         let needs_lease = plan.settings.mix.kinds().any(|kind| kind == Kind::LeaseKeepalive);
         let mut clients = Vec::new();
@@ -172,7 +115,7 @@ impl ClientThread {
             }
             clients.push(client);
         }
-        Ok(ClientThread { plan, index, stats, clients })
+        Ok(ClientThread { plan, index, stats, clients, cheap })
     }
 
     /// Runs the load to completion, then waits up to `timeout` for outstanding responses.
@@ -181,7 +124,7 @@ impl ClientThread {
         timeline: Timeline,
         left: Option<Arc<AtomicI64>>,
     ) -> std::io::Result<Outcome> {
-        let ClientThread { plan, index, stats, clients } = self;
+        let ClientThread { plan, index, stats, clients, cheap } = self;
         let pacer = match plan.pacing {
             Pacing::Closed => None,
             Pacing::Open { rate_per_s, arrivals } => {
@@ -197,6 +140,13 @@ impl ClientThread {
         };
         // Wait for the common start time: a closed loop has no schedule to hold clients back.
         tokio::time::sleep_until(timeline.load_start.into()).await;
+        let deadline = timeline.window_end + plan.timeout;
+        let mut cheap_tasks = tokio::task::JoinSet::new();
+        for (id, connection) in cheap {
+            let clients = (id..plan.clients).step_by(plan.conns as usize).count();
+            let window_start = timeline.window_start;
+            cheap_tasks.spawn_local(connection.run(clients, pace.clone(), window_start, deadline));
+        }
         let mut trackers = Vec::with_capacity(clients.len());
         let tasks: Vec<JoinHandle<()>> = clients
             .into_iter()
@@ -210,7 +160,8 @@ impl ClientThread {
         }
         wait_for_all(tasks, timeline.window_end, plan.timeout).await;
 
-        let mut outcome = Outcome::default();
+        let pending = cheap_tasks.join_all().await.into_iter().sum();
+        let mut outcome = Outcome { pending, ..Outcome::default() };
         for tracker in trackers {
             let mut tracker = tracker.take();
             if let Some((key, write)) = tracker.in_flight {

@@ -34,9 +34,10 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use crate::client::{CallError, Caller, Connection, Rpc};
 use crate::pace::{Pacer, Timeline};
+use crate::record::ThreadStats;
 use crate::schedule::{Arrivals, Schedule};
 use crate::watch::{WatchCounts, WatchPlan, WatcherThread};
-use crate::worker::{Outcome, Pacing, Plan, ThreadStats, wait_for_all};
+use crate::worker::{Outcome, Pacing, Plan, wait_for_all};
 use crate::workload::ResponseSummary;
 use resource::Resource;
 

@@ -15,10 +15,10 @@ use crate::client::CallError;
 use crate::history::History;
 use crate::kubernetes::{self, ClusterPlan, ClusterThread};
 use crate::pace::Timeline;
-use crate::record::{KindRecord, Record};
+use crate::record::{KindRecord, Record, ThreadStats};
 use crate::usage::{Usage, UsageDelta, resident_kib};
 use crate::watch::{Goal, WatchCounts, WatchPlan, WatcherThread};
-use crate::worker::{ClientThread, Outcome, Plan, ThreadStats};
+use crate::worker::{ClientThread, Outcome, Plan};
 
 /// The delay between the start signal and the first request, so that every thread receives the
 /// signal in time.

@@ -81,6 +81,8 @@ fn a_correct_server_passes_every_workload() {
         ),
         ("put --requests 300 --clients 2 --sources 127.0.0.1,127.0.0.2 --call-timeout 0s", 300),
         ("range --requests 50 --range-keys 10 --keys 100", 50),
+        ("put --cheap --requests 1000 --clients 300 --conns 3 --threads 2 --val-size 4000", 1000),
+        ("range --cheap --requests 200 --clients 7 --conns 2", 200),
         ("lease-keepalive --requests 200 --clients 7 --conns 2", 200),
         ("put --requests 100 --rate 2000 --clients 3 --arrivals poisson --verify", 100),
     ] {
@@ -190,6 +192,13 @@ fn missed_and_duplicate_events_are_detected() {
     let run = drive(Faults { duplicate_events: 50, ..Faults::default() }, line);
     assert_eq!(run.measured.tally.map(|tally| tally.out_of_order), Some(3));
     assert_eq!(run.report().exit_code(), 4);
+}
+
+#[test]
+fn the_cheap_mode_counts_rejected_calls_as_failed() {
+    let faults = Faults { reject_puts: 50, ..Faults::default() };
+    let total = drive(faults, "put --cheap --requests 500 --clients 20").measured.record.total();
+    assert_eq!((total.ok, total.failed), (490, 10));
 }
 
 #[test]

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use clap::Parser;
 use cored_client::Credentials;
 
+use crate::cheap::REQUEST_BYTES_MAX;
 use crate::client::Target;
 use crate::endpoint::Certificates;
 use crate::keyspace::{KeyDistribution, KeyNames, KeyPicker};
@@ -72,6 +73,11 @@ pub struct Args {
     /// Threads that send requests; each has its own connections
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub threads: u32,
+
+    /// For put and range in a closed loop: send no deadlines and decode no responses, which leaves
+    /// the CPUs to a server on this machine
+    #[arg(long, conflicts_with_all = ["rate", "sweep", "verify", "user"])]
+    pub cheap: bool,
 
     /// Open loop: requests per second, sent without waiting for earlier responses
     #[arg(long)]
@@ -268,11 +274,12 @@ impl Args {
             Some(cluster) => 3 * cluster.api_servers,
             None => self.conns.unwrap_or(10).min(clients),
         };
+        let has_deadline = !self.call_timeout.is_zero() && !self.cheap;
         let target = Target {
             endpoints: self.certificates.endpoints(&self.endpoints)?,
             sources: self.sources.clone(),
             credentials: self.credentials()?,
-            call_timeout: if self.call_timeout.is_zero() { None } else { Some(self.call_timeout) },
+            call_timeout: if has_deadline { Some(self.call_timeout) } else { None },
         };
         let plan = Plan {
             target: Arc::new(target),
@@ -289,6 +296,7 @@ impl Args {
             timeout: self.patience,
             seed: self.seed,
             verify: self.verify,
+            is_cheap: self.cheap,
             lease_ttl_s: self.lease_ttl.max(lease_ttl_for(self.rate, clients, &settings.mix)),
             settings,
         };
@@ -324,6 +332,14 @@ impl Args {
             return Err("fill writes all --keys as fast as it can and then stops: \
                         no --rate, --requests or --warmup"
                 .to_owned());
+        }
+        let is_plain = matches!(self.workload, WorkloadName::Put | WorkloadName::Range);
+        if self.cheap
+            && (!is_plain || self.key_size.saturating_add(self.val_size) > REQUEST_BYTES_MAX)
+        {
+            return Err(format!(
+                "--cheap is for put and range, with up to {REQUEST_BYTES_MAX} bytes"
+            ));
         }
         if self.range_keys > self.keys() {
             return Err("--range-keys is more than --keys".to_owned());
@@ -474,155 +490,4 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use clap::ValueEnum;
-
-    fn read(line: &str) -> Result<Args, String> {
-        let words = format!("cored-loadgen {line}");
-        let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
-        Args::read(&words).map_err(|error| error.to_string())
-    }
-
-    fn job(line: &str) -> Result<Job, String> {
-        read(line)?.job()
-    }
-
-    #[test]
-    fn the_clap_definition_is_valid() {
-        use clap::CommandFactory;
-        Args::command().debug_assert();
-    }
-
-    #[test]
-    fn defaults_fit_the_workload() {
-        let put = job("put").unwrap();
-        assert_eq!((put.plan.clients, put.plan.conns, put.plan.threads), (1, 1, 1));
-        assert_eq!(put.plan.duration, Some(Duration::from_secs(10)));
-        assert_eq!(put.plan.warmup, Duration::from_secs(2));
-        assert_eq!((put.plan.pacing, put.plan.settings.tag), (Pacing::Closed, Tag::None));
-
-        let counted = job("range --requests 5 --clients 1000 --threads 64").unwrap();
-        assert_eq!((counted.plan.duration, counted.plan.warmup), (None, Duration::ZERO));
-        assert_eq!((counted.plan.conns, counted.plan.threads), (10, 10));
-
-        let fill = job("fill --keys 7 --key-space uniform --verify").unwrap();
-        assert_eq!((fill.plan.duration, fill.plan.settings.tag), (None, Tag::Number));
-        assert_eq!(fill.plan.settings.picker.take_run(100), Some(0..7));
-
-        let open = job("put --rate 1000 --arrivals poisson").unwrap();
-        let expected = Pacing::Open { rate_per_s: 1000.0, arrivals: Arrivals::Poisson };
-        assert_eq!(open.plan.pacing, expected);
-        assert_eq!((open.plan.clients, open.plan.conns), (100, 10));
-        assert_eq!(job("put --rate 1000 --clients 7").unwrap().plan.clients, 7);
-    }
-
-    #[test]
-    fn every_endpoint_is_reached_from_every_source() {
-        let job = job("put --endpoints a:1,b:1 --sources 10.0.0.1,10.0.0.2").unwrap();
-        let routes = [0, 1, 2, 3].map(|index| job.plan.target.route(index));
-        let routes = routes.map(|(endpoint, source)| format!("{} {endpoint}", source.unwrap()));
-        assert_eq!(routes, ["10.0.0.1 a:1", "10.0.0.1 b:1", "10.0.0.2 a:1", "10.0.0.2 b:1"]);
-    }
-
-    #[test]
-    fn leases_live_until_their_clients_renew_them() {
-        let ttl_s = |line| job(line).unwrap().plan.lease_ttl_s;
-        assert_eq!(ttl_s("lease-keepalive"), 60);
-        assert_eq!(ttl_s("lease-keepalive --clients 1000 --rate 1000"), 60);
-        assert_eq!(ttl_s("lease-keepalive --clients 1000 --rate 10"), 300);
-        assert_eq!(ttl_s("mix --mix put=90,lease-keepalive=10 --clients 100 --rate 10"), 300);
-    }
-
-    #[test]
-    fn watchers_watch_exactly_what_is_written() {
-        let one = job("watch --watchers 5").unwrap();
-        let plan = one.watch.as_ref().unwrap();
-        assert_eq!((&plan.key[..], &plan.range_end[..]), (&b"00000000"[..], &b""[..]));
-        assert_eq!((plan.streams, plan.conns), (5, 5));
-        assert_eq!(one.names(), ["put", "event"]);
-        let many = job("watch --keys 100 --key-prefix w/").unwrap();
-        let plan = many.watch.unwrap();
-        assert_eq!((&plan.key[..], &plan.range_end[..]), (&b"w/000000"[..], &b"w/000100"[..]));
-    }
-
-    #[test]
-    fn invalid_arguments_are_rejected() {
-        for line in [
-            "mix",
-            "put --mix put=100",
-            "mix --mix put=50",
-            "put --rate 0",
-            "put --rate nan",
-            "put --clients 0",
-            "put --duration 10",
-            "put --duration -1s",
-            "put --key-size 4",
-            "put --key-space zipf:x",
-            "range --keys 10 --range-keys 11",
-            "range --verify",
-            "mix --mix range=100 --verify",
-            "fill --rate 10",
-            "watch --val-size 8",
-            "watch --verify",
-            "watch --mix range=100",
-            "k8s-cluster --keys 10",
-            "k8s-cluster --verify",
-            "put --sweep --requests 5",
-            "get",
-        ] {
-            assert!(job(line).is_err(), "{line}");
-        }
-    }
-
-    #[test]
-    fn every_preset_runs_and_its_flags_can_be_changed() {
-        let presets = WorkloadName::value_variants().iter().filter(|name| name.preset().is_some());
-        assert!(presets.clone().count() > 0);
-        for preset in presets {
-            let name = preset.to_possible_value().unwrap();
-            let result = job(&format!("{} --keys 777", name.get_name()));
-            let job = result.unwrap_or_else(|error| panic!("{preset:?}: {error}"));
-            assert_eq!(job.plan.settings.picker.count(), 777);
-        }
-        let changed = job("--rate 5 k8s-nodes --clients=9").unwrap();
-        assert_eq!(changed.names(), ["txn-cas", "range"]);
-        assert_eq!(changed.plan.clients, 9);
-        let expected = Pacing::Open { rate_per_s: 5.0, arrivals: Arrivals::Even };
-        assert_eq!(changed.plan.pacing, expected);
-    }
-
-    #[test]
-    fn the_rate_of_a_kubernetes_cluster_scales_with_its_objects() {
-        let rate = |line| match job(line).unwrap().plan.pacing {
-            Pacing::Open { rate_per_s, .. } => rate_per_s.round() as u64,
-            Pacing::Closed => 0,
-        };
-        assert_eq!(rate("k8s-cluster"), 11_000);
-        assert_eq!(rate("k8s-cluster --keys 10000"), 110);
-    }
-
-    #[test]
-    fn the_command_line_is_kept_without_passwords() {
-        let shown = |line| read(line).unwrap().command;
-        assert_eq!(
-            shown("put --rate 5 --key-prefix a$b"),
-            "cored-loadgen put --rate 5 --key-prefix 'a$b'"
-        );
-        assert_eq!(shown("put --user u:secret"), "cored-loadgen put --user u:***");
-        assert_eq!(
-            shown("put --user=u --password=secret --password secret"),
-            "cored-loadgen put --user=u --password=*** --password ***"
-        );
-    }
-
-    #[test]
-    fn durations_require_a_unit() {
-        assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
-        assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
-        for wrong in ["", "s", "5", "5x", "-1s", "1e99h", "infs", "9000h"] {
-            assert!(parse_duration(wrong).is_err(), "{wrong}");
-        }
-    }
-}
+mod tests;
