@@ -41,6 +41,24 @@ class Servers(Cluster):
         self.started.append(super().start(index))
         return self.started[-1]
 
+    def start_added(self, client_port, peer_port):
+        """Starts a member that has been added to the cluster."""
+        member = len(self.clients)
+        self.clients.append(client_port)
+        self.peers.append(peer_port)
+        self.wrappers.append([])
+        self.initial_cluster += f",m{member}={url(peer_port)}"
+        self.flags["initial_cluster_state"] = "existing"
+        self.processes.append(self.start(member))
+
+    def discard_last(self):
+        """Undoes `start_added`, after the member has been removed from the cluster."""
+        self.processes.pop().kill_and_wait()
+        for per_member in self.clients, self.peers, self.wrappers:
+            per_member.pop()
+        self.initial_cluster = self.initial_cluster.rpartition(",")[0]
+        subprocess.run(["rm", "-rf", self.data_dir(len(self.clients))], check=True)
+
     def shut_down(self, member):
         self.processes[member].terminate()
         self.processes[member].wait()
