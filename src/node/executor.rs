@@ -193,7 +193,10 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
         },
         priority: shared.config.leader_priority,
         auto_compaction: shared.config.auto_compaction,
-        limits: engine_limits(&shared.plan, shared.config.cores),
+        limits: cored_store::limits::Limits {
+            shards_min: shared.config.shards_min,
+            ..engine_limits(&shared.plan, shared.config.cores)
+        },
     }
 }
 
@@ -207,11 +210,6 @@ fn engine_limits(plan: &MemoryPlan, cores: u16) -> cored_store::limits::Limits {
     limits.turn_previous_bytes = limits.turn_previous_bytes.min(values_bytes as usize);
     // Small and large operations take turns, so two reads must fit.
     limits.value_reads = limits.value_reads.min((values_bytes / READ_BYTES_MAX) as usize).max(2);
-    if cfg!(debug_assertions) {
-        // A test can thus cause range moves by the rate of its requests, without filling a CPU.
-        limits.one_core_busy_us = 10_000;
-        limits.balanced_operations_min = 1400;
-    }
     limits
 }
 

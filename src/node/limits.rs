@@ -79,6 +79,18 @@ pub(super) fn check(cores: u16) -> Result<Machine, Failure> {
     Ok(Machine { kernel: kernel(), nofile })
 }
 
+/// Warns if this member cannot keep the keys on `shards_min` shards, because it has only `shards_max`
+/// cores with a lane. That is no error, so that members of different sizes can share their flags.
+pub(super) fn check_shards(shards_min: u16, shards_max: u16) {
+    if shards_min > shards_max {
+        tracing::warn!(
+            shards_min,
+            shards_max,
+            "--min-shards exceeds the cores or the lanes, so fewer shards are used"
+        );
+    }
+}
+
 /// The maximum number of client connections: the descriptor limit, minus what the rest of the
 /// process needs, but at least half of the limit. Peers use up to `peer_files` descriptors, and
 /// each log segment uses one. The logs are assumed to reach twice `logs_bytes`, the size that

@@ -28,6 +28,7 @@
 
 mod applicant;
 mod auth;
+mod available_cpu;
 mod banner;
 mod barrier;
 pub(crate) mod bootstrap;
@@ -169,6 +170,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let waker = || meshes[0].core_waker();
     reserve_thread.start(wake_cores(waker())).map_err(system("start the disk reserve thread"))?;
     let lanes = data_dir.identity().lanes;
+    limits::check_shards(config.shards_min, config.cores.min(lanes));
     let timeouts = crate::timeouts(&config);
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls), timeouts);
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
@@ -352,8 +354,8 @@ impl Clients {
         tls: Option<Server>,
     ) -> Result<(Clients, Vec<Incoming>), Failure> {
         let cores = usize::from(shared.config.cores);
-        let keys = Arc::clone(&shared.order.activity().core_with_keys);
-        let (acceptor, incoming) = Acceptor::start(tls, cores, keys, &shared.limits)
+        let in_use = Arc::clone(&shared.order.activity().cores_in_use);
+        let (acceptor, incoming) = Acceptor::start(tls, cores, in_use, &shared.limits)
             .map_err(system("start the threads for TLS handshakes"))?;
         let mut clients = Clients { acceptor, probes: Some(probes) };
         if shared.has_initial_corrupt_check {
@@ -388,6 +390,8 @@ fn start_cores(
     events: Sender<Event>,
 ) -> Result<(), Failure> {
     conditions::start(shared).map_err(system("start the threads that watch the member"))?;
+    available_cpu::start(Arc::clone(&shared.order))
+        .map_err(system("start the thread that watches the CPUs"))?;
     let mut background = Some(background);
     let cores = logs.into_cores(&executor::engine_settings(shared)).into_iter();
     for ((engine, log), (((mesh, links_setup), incoming), thread)) in cores.zip(connections) {

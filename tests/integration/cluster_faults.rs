@@ -53,9 +53,19 @@ fn assert_times_out<A>(response: Result<A, Failure>) {
     assert!(is_known, "{text}");
 }
 
+/// `flags`, and one that spreads the keys over all cores of the leader.
+fn spread<'a>(flags: &[&'a str]) -> Vec<&'a str> {
+    let own: &[&str] = if common::is_other_server() { &[] } else { &["--min-shards=4"] };
+    [flags, own].concat()
+}
+
+fn start_spread() -> Cluster {
+    Cluster::start_with("http", |_| spread(&[]).into_iter().map(str::to_owned).collect())
+}
+
 #[test]
 fn a_partitioned_leader_steps_down_and_the_others_continue() {
-    let (cluster, network) = Cluster::start_through_proxies(3);
+    let (cluster, network) = Cluster::start_through_proxies_with(3, &spread(&[]));
     let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     let old = cluster.leader(&all(&cluster));
@@ -89,7 +99,7 @@ fn a_partitioned_leader_steps_down_and_the_others_continue() {
 
 #[test]
 fn a_leader_that_only_sends_or_only_receives_is_replaced() {
-    let (cluster, network) = Cluster::start_through_proxies(3);
+    let (cluster, network) = Cluster::start_through_proxies_with(3, &spread(&[]));
     let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     for receives in [false, true] {
@@ -111,7 +121,8 @@ fn a_leader_that_only_sends_or_only_receives_is_replaced() {
 /// A follower that receives no messages campaigns. The others still have a leader and reject it.
 #[test]
 fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
-    let (cluster, network) = Cluster::start_through_proxies_with(3, &[LONG_ELECTION_TIMEOUT]);
+    let (cluster, network) =
+        Cluster::start_through_proxies_with(3, &spread(&[LONG_ELECTION_TIMEOUT]));
     let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     let leader = cluster.leader(&all(&cluster));
@@ -136,7 +147,7 @@ fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
 /// resumes with outdated state. The keys span several lanes.
 #[test]
 fn resumed_members_never_serve_stale_data() {
-    let flags = ["--log-level=debug", "--cores=2"].map(str::to_owned);
+    let flags = ["--log-level=debug", "--cores=2", "--min-shards=2"].map(str::to_owned);
     let count = if common::is_other_server() { 1 } else { flags.len() };
     let mut cluster = Cluster::start_many(3, |_| flags[..count].to_vec());
     let work = Workload::start(cluster.ports(), TIMEOUT);
@@ -172,7 +183,7 @@ fn lanes_with_writes(member: &mut Member) -> BTreeSet<String> {
 
 #[test]
 fn a_rolling_restart_causes_no_client_errors() {
-    let mut cluster = Cluster::start();
+    let mut cluster = start_spread();
     let work = Workload::start(cluster.ports(), TIMEOUT);
     work.wait_for(200);
     // Restart the leader last, so that leadership also moves to a restarted member.
@@ -193,7 +204,7 @@ fn a_rolling_restart_causes_no_client_errors() {
 
 #[test]
 fn five_members_survive_losing_two() {
-    let (mut cluster, _network) = Cluster::start_through_proxies(5);
+    let (mut cluster, _network) = Cluster::start_through_proxies_with(5, &spread(&[]));
     let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     let leader = cluster.leader(&all(&cluster));
@@ -228,7 +239,7 @@ fn start_with_failing_disk(cluster: &mut Cluster, at: usize) -> Disk {
 
 #[test]
 fn a_member_whose_disk_fails_exits_and_the_others_continue() {
-    let mut cluster = Cluster::start();
+    let mut cluster = start_spread();
     let disks: Vec<Disk> = (0..3).map(|at| restart_with_failing_disk(&mut cluster, at)).collect();
     let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
@@ -278,7 +289,7 @@ fn put_large(client: &mut Client) -> bool {
 
 #[test]
 fn a_leader_with_a_full_disk_transfers_leadership_and_rejects_no_writes() {
-    let mut cluster = Cluster::start();
+    let mut cluster = start_spread();
     let (disks, work) = restart_all_with_failing_disks(&mut cluster);
     let full = cluster.leader(&all(&cluster));
     disks[full].set(Health::Full);
@@ -302,7 +313,7 @@ fn a_leader_with_a_full_disk_transfers_leadership_and_rejects_no_writes() {
 
 #[test]
 fn writes_wait_for_space_only_while_a_majority_has_none() {
-    let mut cluster = Cluster::start();
+    let mut cluster = start_spread();
     let (disks, work) = restart_all_with_failing_disks(&mut cluster);
     let full = others(&cluster, cluster.leader(&all(&cluster)));
     full.iter().for_each(|at| disks[*at].set(Health::Full));
@@ -428,7 +439,7 @@ impl Faults {
 fn random_faults_preserve_linearizability() {
     let duration = Duration::from_secs(common::count("CORED_FAULT_SECONDS", 5) as u64);
     let (mut cluster, network) =
-        Cluster::start_through_proxies(common::count("CORED_FAULT_MEMBERS", 3));
+        Cluster::start_through_proxies_with(common::count("CORED_FAULT_MEMBERS", 3), &spread(&[]));
     // Disk fault injection disables io_uring, so use it only on every second member.
     let can_fail = |at: usize| at.is_multiple_of(2);
     let count = cluster.members.len();

@@ -46,6 +46,7 @@ mod revisions;
 mod roster;
 mod round_trips;
 mod same_as_etcd;
+mod shards;
 mod small_memory;
 mod staging;
 mod standby_faults;

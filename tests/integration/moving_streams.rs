@@ -7,9 +7,10 @@ use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 
+use crate::common::TIMEOUT;
+use crate::common::cluster::Cluster;
 use crate::common::grpc::{self, Request, frame};
-use crate::common::wait::Deadline;
-use crate::common::{Server, TIMEOUT};
+use crate::common::wait::{Deadline, wait_until};
 
 const MOVED: &str = "a connection moves to another core";
 
@@ -112,7 +113,7 @@ struct Client {
 }
 
 impl Client {
-    /// Writes the watched key, with enough reads for the keys to spread. Returns the revision.
+    /// Writes the watched key, and reads others, so that there are keys to spread. Returns the revision.
     async fn work(&mut self, port: u16) -> i64 {
         let read = |n| {
             Op::RequestRange(pb::RangeRequest { key: format!("r{n}").into(), ..Default::default() })
@@ -137,14 +138,21 @@ impl Client {
 
 #[test]
 fn watches_and_renewals_continue_on_another_core() {
-    let server = Server::start_with(|command| _ = command.args(["--cores=2", "--log-level=debug"]));
+    // Only the leader has `--min-shards`. So all connections of the follower begin on one core, and
+    // move when the keys are divided.
+    let cluster = Cluster::start_with("http", |at| {
+        let own = if at == 0 { ["--leader-priority=2", "--min-shards=2"].as_slice() } else { &[] };
+        ["--cores=2", "--log-level=debug"].iter().chain(own).map(ToString::to_string).collect()
+    });
+    wait_until("the first member leads", || cluster.leader(&[0, 1, 2]) == 0);
+    let port = cluster.ports()[1];
+    let output = &cluster.members[1].process.output;
     let grant = pb::LeaseGrantRequest { id: LEASE, ttl: 3600 };
-    grpc::unary::<pb::LeaseGrantResponse>(server.port(), "/etcdserverpb.Lease/LeaseGrant", &grant)
-        .unwrap();
+    grpc::unary::<pb::LeaseGrantResponse>(port, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
     grpc::runtime().block_on(async {
         let mut clients = Vec::new();
         for _ in 0..CONNECTIONS {
-            let connection = grpc::connect_with_window(server.port(), WINDOW_BYTES).await.unwrap();
+            let connection = grpc::connect_with_window(port, WINDOW_BYTES).await.unwrap();
             let renewals = Stream::open(&connection, "Lease/LeaseKeepAlive").await;
             let prompt = Watch::open(&connection).await;
             let late = Watch::open(&connection).await;
@@ -156,9 +164,9 @@ fn watches_and_renewals_continue_on_another_core() {
         while rounds_after_move < 10 {
             deadline.check("a connection moves");
             for client in &mut clients {
-                revision = client.work(server.port()).await;
+                revision = client.work(port).await;
             }
-            rounds_after_move += usize::from(server.process.output.text().contains(MOVED));
+            rounds_after_move += usize::from(output.text().contains(MOVED));
         }
         for client in &mut clients {
             for watch in [&mut client.prompt, &mut client.late] {

@@ -39,7 +39,8 @@ impl Network {
     fn start(count: usize) -> Option<Network> {
         let (hosts, next) = (Hosts::start(count)?, Cell::new(0));
         let cores = |at: usize| {
-            let flags = vec![format!("--cores={}", 1 + at % 2), NO_CACHE.to_owned()];
+            let cores = format!("--cores={}", 1 + at % 2);
+            let flags = vec![cores, "--min-shards=2".to_owned(), NO_CACHE.to_owned()];
             if common::is_other_server() { Vec::new() } else { flags }
         };
         let cluster = Cluster::start_many_with(count, cores, |command| {

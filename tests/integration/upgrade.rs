@@ -68,7 +68,8 @@ fn replace(cluster: &mut Cluster, at: usize, binary: PathBuf) {
     let (status, output) = cluster.members[at].process.end();
     assert!(status.success(), "{output}");
     cluster.members[at].place.binary = binary;
-    cluster.restart(at);
+    // The older release would reject the flag, but only warns of the variable.
+    cluster.restart_with(at, |command| _ = command.env("CORED_MIN_SHARDS", "2"));
     cluster.wait_ready(at);
     grant(cluster, at);
 }

@@ -130,6 +130,8 @@ pub struct Config {
     pub log: LogConfig,
     /// At most the number of CPUs available to this process.
     pub cores: u16,
+    /// `--min-shards`. At least 1, and may exceed the cores and the lanes.
+    pub shards_min: u16,
     /// `None` if `--lanes` is 0, which selects the data directory's count or the default.
     pub lanes: Option<u16>,
     pub checkpoint_wal_bytes: u64,

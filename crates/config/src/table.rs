@@ -521,6 +521,7 @@ pub const FLAGS: &[Flag] = &[
          the cgroup's CPU quota (rounded down), the lanes, and one per 64 MiB of memory. Threads are\n\
          pinned only if there is one for each CPU and no lower quota.",
     ),
+    own("min-shards", "1", Form::Count, "Minimum number of shards with keys, up to --cores."),
     own(
         "membership",
         "manual",

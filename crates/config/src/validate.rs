@@ -190,6 +190,7 @@ pub(super) fn config(
         metrics_extensive: values.text("metrics") == "extensive",
         log,
         cores: u16::try_from(cores).expect("at most CORES_MAX"),
+        shards_min: within(values, "min-shards", 1, CORES_MAX)? as u16,
         lanes: u16::try_from(lanes).ok().filter(|lanes| *lanes > 0),
         checkpoint_wal_bytes,
         scales_wal_limit: !values.is_set("checkpoint-wal-bytes"),

@@ -68,18 +68,18 @@ pub struct Connection {
 }
 
 impl Acceptor {
-    /// Returns an acceptor without listeners, and an [`Incoming`] per core. The caller keeps `keys`
-    /// at the number of the core that has all keys, and above all cores while they are spread.
+    /// Returns an acceptor without listeners, and an [`Incoming`] per core. The caller keeps `in_use`
+    /// at the number of cores that should serve connections, from 1 to `cores`.
     pub fn start(
         tls: Option<tls::Server>,
         cores: usize,
-        keys: Arc<AtomicUsize>,
+        in_use: Arc<AtomicUsize>,
         limits: &FrontLimits,
     ) -> io::Result<(Acceptor, Vec<Incoming>)> {
         let shared = Arc::new(Shared {
             stopping: AtomicBool::new(false),
             cores: (0..cores).map(|_| Handoff::default()).collect(),
-            placement: Placement::new(cores, keys),
+            placement: Placement::new(cores, in_use),
             open: ConnectionTracker::new(limits.connections_max),
             visits: Mutex::default(),
             receive_buffer_bytes: limits.receive_buffer_bytes,
@@ -169,7 +169,7 @@ impl Shared {
         listener: &Listener,
         handshakes: Option<&Handshakes>,
     ) {
-        let core = self.placement.for_new(Instant::now());
+        let core = self.placement.for_new();
         let address = ClientAddress::from(stream.peer_addr().ok());
         let Some(admission) = self.open.admit(address, &self.placement.open[core]) else { return };
         self.limit_kernel_buffers(&stream);

@@ -1,8 +1,8 @@
 //! Decides which core serves a connection.
 //!
-//! At low load one core has all keys, its *home*. A request that arrives there wakes no other core,
-//! so the connections go there too. Once the keys have spread, or the member is busy, the
-//! connections are divided between all cores, so that with their engines all have as much to do.
+//! The engine decides how many cores are *in use*, counted from core 0. At low load that is one core,
+//! which has all keys, so that a request wakes no other. The connections are divided between the cores
+//! in use, so that with their engines all have as much to do.
 //!
 //! An HTTP/2 connection moves between two calls, with its watch and keep-alive streams, and its
 //! client does not notice. Placing connections apart from the start would need no moves, but doubles
@@ -16,24 +16,19 @@ use std::time::{Duration, Instant};
 /// How often an active connection reports its load, and may move.
 pub(super) const PERIOD: Duration = Duration::from_millis(500);
 
-/// The connections of three Kubernetes API servers fit. More are divided from the start, because
-/// each core has its own limits on watchers and memory.
-const HOME_CONNECTIONS_MAX: usize = 256;
+/// With more connections per core in use, all cores serve them, because each core has its own limits
+/// on watchers and memory. The connections of three Kubernetes API servers fit on one core.
+const CONNECTIONS_PER_CORE_MAX: usize = 256;
 
 /// An HTTP/1.1 connection stays on its core if that has at most this many.
 const HTTP1_CONNECTIONS_MAX: usize = 3;
-
-/// The connections use all cores when they and the engine take the first share of one core's time,
-/// until they take less than the second.
-const BUSY_SHARE: f64 = 0.5;
-const QUIET_SHARE: f64 = 0.2;
 
 #[derive(Debug)]
 pub(super) struct Placement {
     /// Each core's open connections, including those on their way to it.
     pub(super) open: Vec<Arc<AtomicUsize>>,
-    /// The core that has all keys. Any other number means that they are spread.
-    keys: Arc<AtomicUsize>,
+    /// The number of cores in use, from 1 to all.
+    in_use: Arc<AtomicUsize>,
     loads: Mutex<CoreLoads>,
 }
 
@@ -44,29 +39,30 @@ struct CoreLoads {
     current: Vec<Duration>,
     /// The last whole period, as if the connections that have moved since had done so before.
     previous: Vec<Duration>,
-    is_busy: bool,
 }
 
 impl Placement {
-    pub(super) fn new(cores: usize, keys: Arc<AtomicUsize>) -> Placement {
+    pub(super) fn new(cores: usize, in_use: Arc<AtomicUsize>) -> Placement {
         let loads = CoreLoads {
             period_began: Instant::now(),
             current: vec![Duration::ZERO; cores],
             previous: vec![Duration::ZERO; cores],
-            is_busy: false,
         };
-        Placement { open: (0..cores).map(|_| Arc::default()).collect(), keys, loads: loads.into() }
+        Placement {
+            open: (0..cores).map(|_| Arc::default()).collect(),
+            in_use,
+            loads: loads.into(),
+        }
     }
 
     /// The core for a new connection.
-    pub(super) fn for_new(&self, now: Instant) -> usize {
-        let home = self.home(&self.loads(now));
-        home.filter(|home| self.has_room(*home)).unwrap_or_else(|| self.with_fewest())
+    pub(super) fn for_new(&self) -> usize {
+        self.with_fewest(self.serving_cores())
     }
 
     /// Where a connection of `core` should move when it turns out to use HTTP/1.1.
     pub(super) fn for_http1(&self, core: usize) -> Option<usize> {
-        let fewest = self.with_fewest();
+        let fewest = self.with_fewest(self.open.len());
         let is_crowded = self.open(core) > HTTP1_CONNECTIONS_MAX.max(self.open(fewest) + 1);
         if is_crowded { Some(fewest) } else { None }
     }
@@ -80,13 +76,12 @@ impl Placement {
         can_move: bool,
         now: Instant,
     ) -> Option<usize> {
+        let cores = self.serving_cores();
+        // If only their number has divided the connections, their load is not worth a move.
+        let is_worthwhile = cores == 1 || self.in_use.load(Relaxed) > 1;
         let mut loads = self.loads(now);
-        let target = match self.home(&loads) {
-            _ if !can_move => core,
-            Some(home) if self.has_room(home) => home,
-            Some(_) => core,
-            None => loads.relieve(core, load),
-        };
+        let target =
+            if can_move && is_worthwhile { loads.relieve(core, load, cores) } else { core };
         loads.current[target] += load;
         (target != core).then_some(target)
     }
@@ -96,53 +91,44 @@ impl Placement {
         self.loads(now).current[core] += load;
     }
 
-    /// The core on which all connections should be, if there is one.
-    fn home(&self, loads: &CoreLoads) -> Option<usize> {
-        let home = self.keys.load(Relaxed);
-        if home >= self.open.len() || loads.is_busy {
-            return None;
-        }
-        Some(home)
+    /// The number of cores that should serve connections.
+    fn serving_cores(&self) -> usize {
+        let in_use = self.in_use.load(Relaxed);
+        let open: usize = (0..self.open.len()).map(|core| self.open(core)).sum();
+        if open < in_use * CONNECTIONS_PER_CORE_MAX { in_use } else { self.open.len() }
     }
 
     fn open(&self, core: usize) -> usize {
         self.open[core].load(Relaxed)
     }
 
-    fn has_room(&self, home: usize) -> bool {
-        self.open(home) < HOME_CONNECTIONS_MAX
-    }
-
     /// Counts, not loads: clients often open all their connections before their load starts.
-    fn with_fewest(&self) -> usize {
-        (0..self.open.len()).min_by_key(|core| self.open(*core)).expect("there is a core")
+    fn with_fewest(&self, cores: usize) -> usize {
+        (0..cores).min_by_key(|core| self.open(*core)).expect("there is a core")
     }
 
     fn loads(&self, now: Instant) -> MutexGuard<'_, CoreLoads> {
         let mut guard = self.loads.lock().expect("never poisoned");
         let loads = &mut *guard;
-        let elapsed = now - loads.period_began;
-        if elapsed >= PERIOD {
+        if now - loads.period_began >= PERIOD {
             std::mem::swap(&mut loads.current, &mut loads.previous);
             loads.current.fill(Duration::ZERO);
             loads.period_began = now;
-            let share = loads.previous.iter().sum::<Duration>().div_duration_f64(elapsed);
-            loads.is_busy = share >= if loads.is_busy { QUIET_SHARE } else { BUSY_SHARE };
         }
         guard
     }
 }
 
 impl CoreLoads {
-    /// Moves `load` to the least loaded core, unless that would then have nearly as much as `core`
-    /// has now. Returns where the load is.
-    fn relieve(&mut self, core: usize, load: Duration) -> usize {
+    /// Moves `load` to the least loaded of the first `cores` cores. It stays on one of those if the
+    /// other would then have nearly as much as `core` has now. Returns where the load is.
+    fn relieve(&mut self, core: usize, load: Duration, cores: usize) -> usize {
         let loads = &mut self.previous;
-        let least = (0..loads.len()).min_by_key(|core| loads[*core]).expect("there is a core");
-        if load.is_zero() || (loads[least] + load) * 5 / 4 >= loads[core] {
+        let least = (0..cores).min_by_key(|core| loads[*core]).expect("there is a core");
+        if core < cores && (load.is_zero() || (loads[least] + load) * 5 / 4 >= loads[core]) {
             return core;
         }
-        loads[core] -= load;
+        loads[core] = loads[core].saturating_sub(load);
         loads[least] += load;
         least
     }
@@ -151,8 +137,6 @@ impl CoreLoads {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const SPREAD: usize = usize::MAX;
 
     /// Lets connections with these loads report for some periods. Returns each core's load, in
     /// milliseconds per period, and the number of moves.
@@ -171,29 +155,28 @@ mod tests {
     }
 
     #[test]
-    fn connections_follow_the_keys() {
-        let placement = Placement::new(3, Arc::new(0.into()));
+    fn connections_are_divided_between_the_cores_in_use() {
+        let placement = Placement::new(3, Arc::new(1.into()));
         let mut connections = [(0, 1); 12];
         assert_eq!(settle(&placement, &mut connections), ([12, 0, 0], 0));
-        placement.keys.store(SPREAD, Relaxed);
+        placement.in_use.store(3, Relaxed);
         assert_eq!(settle(&placement, &mut connections), ([5, 4, 3], 7));
         assert_eq!(settle(&placement, &mut connections).1, 0, "they stay");
-        placement.keys.store(1, Relaxed);
-        assert_eq!(settle(&placement, &mut connections).0, [0, 12, 0]);
+        placement.in_use.store(2, Relaxed);
+        assert_eq!(settle(&placement, &mut connections), ([6, 6, 0], 3));
+        placement.in_use.store(1, Relaxed);
+        assert_eq!(settle(&placement, &mut connections), ([12, 0, 0], 6));
     }
 
     #[test]
-    fn busy_connections_spread_although_one_core_has_the_keys() {
-        let placement = Placement::new(3, Arc::new(0.into()));
-        let mut connections = [(0, 100), (0, 100), (0, 100), (0, 0), (0, 0)];
-        assert_eq!(settle(&placement, &mut connections), ([100; 3], 2));
-        connections.iter_mut().for_each(|(_, load_ms)| *load_ms /= 100);
-        assert_eq!(settle(&placement, &mut connections), ([3, 0, 0], 2));
+    fn busy_connections_stay_while_one_core_is_in_use() {
+        let placement = Placement::new(3, Arc::new(1.into()));
+        assert_eq!(settle(&placement, &mut [(0, 100); 5]), ([500, 0, 0], 0));
     }
 
     #[test]
     fn connections_leave_a_core_whose_engine_is_busy() {
-        let placement = Placement::new(2, Arc::new(SPREAD.into()));
+        let placement = Placement::new(2, Arc::new(2.into()));
         let began = placement.loads.lock().expect("intact").period_began;
         let load = Duration::from_millis(20);
         for core in [0, 1] {
@@ -206,18 +189,18 @@ mod tests {
 
     #[test]
     fn a_single_connection_stays() {
-        let placement = Placement::new(3, Arc::new(SPREAD.into()));
+        let placement = Placement::new(3, Arc::new(3.into()));
         assert_eq!(settle(&placement, &mut [(2, 500)]), ([0, 0, 500], 0));
     }
 
     #[test]
-    fn the_home_takes_neither_all_connections_nor_many_of_http1() {
+    fn one_core_takes_neither_all_connections_nor_many_of_http1() {
         let placement = Placement::new(3, Arc::new(1.into()));
         for (open, new, http1) in
-            [(3, 1, None), (4, 1, Some(0)), (HOME_CONNECTIONS_MAX, 0, Some(0))]
+            [(3, 0, None), (4, 0, Some(1)), (CONNECTIONS_PER_CORE_MAX, 1, Some(1))]
         {
-            placement.open[1].store(open, Relaxed);
-            assert_eq!((placement.for_new(Instant::now()), placement.for_http1(1)), (new, http1));
+            placement.open[0].store(open, Relaxed);
+            assert_eq!((placement.for_new(), placement.for_http1(0)), (new, http1));
         }
     }
 }

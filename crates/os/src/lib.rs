@@ -7,10 +7,12 @@
 
 mod cgroups;
 mod clock;
+mod cpu;
 mod machine;
 mod memory;
 
 pub use clock::{Clock, monotonic_ns, timestamp, unix_ms};
+pub use cpu::{CpuSample, thread_cpu_time};
 pub use machine::{allow_huge_pages, cpus, kernel, raise};
 pub use memory::{MemoryMeter, MemoryUse, memory_bytes};
 pub use rustix::process::Resource;

@@ -35,7 +35,7 @@ use super::{Plan, Random};
 pub(super) const RAFT_TICK_MS: u64 = 100;
 
 /// For how long a request keeps its core busy: about as long as one of Kubernetes' updates.
-pub(super) const REQUEST_US: u64 = 35;
+const REQUEST_US: u64 = 35;
 
 /// A core's progress through its turn.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]

@@ -1,5 +1,5 @@
-//! Bounds on the work and memory of turns, requests and Raft messages, and the balancer's
-//! thresholds. They are fields, not constants, so that tests and the simulation can lower them and
+//! Bounds on the work and memory of turns, requests and Raft messages, and on the shards in use.
+//! They are fields, not constants, so that tests and the simulation can lower them and
 //! hit them with a few keys, running the same code as the server.
 
 /// The bounds that an engine runs with. [`Default`] is [`Limits::SERVER`].
@@ -81,12 +81,8 @@ pub struct Limits {
     /// turn. Without it, a small request could delete, and so copy, more values than fit in memory.
     /// Beyond the limit, watchers read the previous values from the history.
     pub turn_previous_bytes: usize,
-    /// One core holds all keys as long as the busy time of a member's cores, added up, is at most
-    /// this much per second. Batches grow with the load, so a core is half busy at a tenth of its
-    /// capacity.
-    pub one_core_busy_us: u64,
-    /// With fewer operations per second, no range is moved, because there are too few samples.
-    pub balanced_operations_min: u32,
+    /// `--min-shards`: as the leader, this member keeps the keys on at least this many lanes.
+    pub shards_min: u16,
     /// Limit on the messages that a core sends to itself in one turn. Exceeding it fails an
     /// assertion, so that the simulation reports the seed of a livelock instead of spinning.
     pub turn_messages: u64,
@@ -120,8 +116,7 @@ impl Limits {
         held_value_bytes: 4 << 20,
         turn_deliveries: 1 << 18,
         turn_previous_bytes: 4 << 20,
-        one_core_busy_us: 750_000,
-        balanced_operations_min: 100,
+        shards_min: 1,
         turn_messages: u64::MAX,
     };
 

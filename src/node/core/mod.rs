@@ -22,7 +22,7 @@ use cored_disk::pacing::DiskPacer;
 use cored_engine::request::{Error, Request, RequestId};
 use cored_engine::{CoreMessage, Effect, Effects, Engine, Input, PeerMessage};
 use cored_net::runtime::{self, EventFd, Timer};
-use cored_os::Clock;
+use cored_os::{Clock, thread_cpu_time};
 use cored_peer::Links;
 use cored_store::watch::{StreamId, WatchInput};
 use cored_wal::Disk;
@@ -131,7 +131,8 @@ struct DriveLoop<D> {
     ticked_ms: Option<u64>,
     /// The log's byte counter at the last tick.
     logged_bytes: u64,
-    busy: BusyTime,
+    /// This thread's CPU time at the last tick.
+    cpu_time: Duration,
     /// Time spent in turns since the loop last yielded to the executor.
     worked: Duration,
     /// Likewise since it was last reported.
@@ -159,7 +160,7 @@ impl<D: Disk> DriveLoop<D> {
             turn_due_ms: u64::MAX,
             ticked_ms: None,
             logged_bytes: 0,
-            busy: BusyTime { since: Instant::now(), idle_time: runtime::idle_time() },
+            cpu_time: thread_cpu_time(),
             worked: Duration::ZERO,
             unreported: Duration::ZERO,
             stopping: false,
@@ -245,7 +246,7 @@ impl<D: Disk> DriveLoop<D> {
             may_be_changed = true;
         }
         if is_tick_due {
-            self.tick(began, now_ms);
+            self.tick(now_ms);
         }
         let Parts { engine, metrics, queue, links, .. } = &mut self.parts;
         let fx = &mut self.effects;
@@ -275,13 +276,15 @@ impl<D: Disk> DriveLoop<D> {
         self.carry_out(now_ms)
     }
 
-    fn tick(&mut self, began: Instant, now_ms: u64) {
+    fn tick(&mut self, now_ms: u64) {
         let Parts { engine, log, metrics, queue, reserve, links, .. } = &mut self.parts;
         let fx = &mut self.effects;
         self.ticked_ms = Some(now_ms);
         let logged = log.stats().bytes;
         let logged_bytes = logged - std::mem::replace(&mut self.logged_bytes, logged);
-        let busy_us = self.busy.take(began).as_micros() as u64;
+        let cpu_time = thread_cpu_time();
+        let busy_us =
+            (cpu_time - std::mem::replace(&mut self.cpu_time, cpu_time)).as_micros() as u64;
         engine.step(Input::Tick { logged_bytes, busy_us }, now_ms, fx);
         self.load.adapt(metrics, now_ms);
         let is_in_flight = |number| queue.is_in_flight(number);
@@ -555,22 +558,6 @@ impl<D: Disk> DriveLoop<D> {
         metrics.wal_groups.set(stats.groups_finished);
         metrics.wal_segment_waits.set(stats.segment_waits);
         metrics.wal_unfinished_since_ms.set(log.waiting_since_ms().map_or(0, |ms| ms.max(1)));
-    }
-}
-
-/// Measures for how long this core's thread has had work, in the engine or for its connections.
-struct BusyTime {
-    since: Instant,
-    /// The executor's total at that time.
-    idle_time: Duration,
-}
-
-impl BusyTime {
-    /// Returns the busy time since the last call.
-    fn take(&mut self, now: Instant) -> Duration {
-        let before =
-            std::mem::replace(self, BusyTime { since: now, idle_time: runtime::idle_time() });
-        (now - before.since).saturating_sub(self.idle_time - before.idle_time)
     }
 }
 

@@ -2,8 +2,8 @@
 //! [`Workload::end`] then checks that the operations are linearizable (see `history`), that all
 //! members have the same history, and that a watcher saw all of it.
 //!
-//! Initially one lane owns all keys. A background reader puts enough load on the leader that it
-//! moves some of the keys to other lanes ([`Workload::wait_for_lanes`]).
+//! With `--min-shards`, the leader soon moves some of the keys to other lanes
+//! ([`Workload::wait_for_lanes`]).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use super::client::{Client, Failure};
 use super::cluster::Cluster;
 use super::history::{Action, History, Operation, Outcome, Version};
 use super::http::{b64, number, text};
-use super::wait::{pace, wait_until};
+use super::wait::wait_until;
 use super::{Http, Process, TIMEOUT};
 
 pub const PUT: &str = "/etcdserverpb.KV/Put";
@@ -38,11 +38,6 @@ const LAST: &str = "last";
 
 /// The watcher switches to the next member after this long without a message.
 const SILENCE: Duration = Duration::from_secs(1);
-
-/// The background reader's reads per transaction, and its pause between transactions. It must
-/// exceed 1,400 reads per second, or a debug build moves no keys.
-const READS: usize = 125;
-const READS_EVERY: Duration = Duration::from_millis(2);
 
 /// etcd's errors for requests that may have been executed, or that found no leader.
 const UNAVAILABLE: i32 = 14;
@@ -60,7 +55,6 @@ pub struct Workload {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<Vec<Operation>>>,
     watcher: JoinHandle<History>,
-    reader: JoinHandle<()>,
 }
 
 struct Shared {
@@ -97,10 +91,9 @@ impl Workload {
             thread::spawn(move || shared.work(number))
         };
         let clients = (0..CLIENTS).map(client).collect();
-        let (watching, reading) = (Arc::clone(&shared), Arc::clone(&shared));
+        let watching = Arc::clone(&shared);
         let watcher = thread::spawn(move || watching.watch());
-        let reader = thread::spawn(move || reading.read());
-        Workload { shared, clients, watcher, reader }
+        Workload { shared, clients, watcher }
     }
 
     /// One of the keys.
@@ -132,7 +125,6 @@ impl Workload {
         let ended =
             self.clients.into_iter().map(|client| client.join().expect("a client panicked"));
         let mut operations: Vec<Operation> = ended.flatten().collect();
-        self.reader.join().expect("the reader panicked");
         cluster.wait_equal();
         let mut client = Client::new(self.shared.ports.clone(), 0, TIMEOUT);
         let action = Action::Put { key: self.shared.prefix.clone() + LAST, value: LAST.to_owned() };
@@ -246,22 +238,6 @@ impl Shared {
             }
         }
         watcher.seen
-    }
-
-    /// The background reader: loads the leader by reading each key in turn. It uses transactions
-    /// because the leader executes all of them, even read-only ones.
-    fn read(&self) {
-        let mut client = Client::new(self.ports.clone(), 0, self.timeout);
-        for n in 0.. {
-            if self.should_stop.load(SeqCst) {
-                return;
-            }
-            let read = pb::RequestOp { request: Some(Op::RequestRange(get(&self.key(n)))) };
-            let request = pb::TxnRequest { success: vec![read; READS], ..<_>::default() };
-            // The result is ignored; the other clients check correctness.
-            let _ = client.call::<pb::TxnResponse>(TXN, &request);
-            pace(READS_EVERY);
-        }
     }
 }
 

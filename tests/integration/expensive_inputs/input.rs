@@ -72,18 +72,6 @@ impl Region {
         pb::RangeRequest { key, range_end, count_only: true, ..Default::default() }
     }
 
-    /// Counts of single keys from all parts of the region, which are load for the balancer. It does
-    /// not see those of nested transactions.
-    pub fn spread_reads(&self) -> pb::TxnRequest {
-        const PARTS: usize = 128;
-        let count = |part| {
-            let key = self.key(self.keys * part / PARTS, 0);
-            let range = pb::RangeRequest { key, count_only: true, ..Default::default() };
-            pb::RequestOp { request: Some(Op::RequestRange(range)) }
-        };
-        pb::TxnRequest { success: (0..PARTS).map(count).collect(), ..Default::default() }
-    }
-
     pub fn puts(&self) -> impl Iterator<Item = pb::TxnRequest> {
         let step = (REQUEST_BYTES / (self.prefix_bytes + self.value_bytes + 30)).clamp(1, 4000);
         let (value, lease) = (Bytes::from(vec![b'v'; self.value_bytes]), self.lease);

@@ -25,7 +25,7 @@ use crate::common::auth::{self, PASSWORD};
 use crate::common::cgroup::Cgroup;
 use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT, Member};
 use crate::common::http::b64;
-use crate::common::wait::{Deadline, pace};
+use crate::common::wait::pace;
 use crate::common::{Http, SetOnDrop, grpc};
 
 /// A request that is served in slices may take much longer, and is then cancelled.
@@ -97,6 +97,7 @@ impl Target {
             let cores = format!("--cores={}", setup.cores());
             let mut flags = vec![cores, quota, LONG_ELECTION_TIMEOUT.to_owned()];
             if setup == Setup::SeveralCores {
+                flags.push("--min-shards=2".to_owned());
                 // Moves are logged only at this level.
                 flags.push("--log-level=debug".to_owned());
             }
@@ -123,7 +124,7 @@ impl Target {
         target.regions.iter().for_each(|region| target.fill(region));
         match setup {
             Setup::ManyPermissions => target.add_user(keys_max / KEYS_PER_PERMISSION),
-            Setup::SeveralCores => target.spread_keys(),
+            Setup::SeveralCores => target.await_move(),
             Setup::OneCore | Setup::ThreeMembers => {}
         }
         target
@@ -146,14 +147,10 @@ impl Target {
         self.attacker.token = auth::token_of(self.port, "many");
     }
 
-    /// Reads all over the first region, until the balancer has given a part to another core.
-    fn spread_keys(&self) {
-        let reads = self.regions[0].spread_reads();
-        let deadline = Deadline::start();
-        while !self.cluster.members[0].process.output.text().contains(MOVED) {
-            deadline.check("a range moves");
-            self.call::<pb::TxnResponse>("KV/Txn", &reads);
-        }
+    /// Waits until the balancer has given a part of the keys to another core.
+    fn await_move(&self) {
+        let output = &self.cluster.members[0].process.output;
+        assert!(output.wait_for(MOVED, 0), "{}", output.text());
     }
 
     fn call<A: Message + Default>(&self, method: &str, request: &impl Message) -> A {

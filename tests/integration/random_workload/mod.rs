@@ -231,6 +231,7 @@ impl Test {
 fn flags(random: &mut Random) -> Vec<String> {
     vec![
         format!("--cores={}", 2 + random.below(2)),
+        "--min-shards=3".to_owned(),
         format!("--value-cache-bytes={}", [0, 0, 20_000][random.index(3)]),
         format!("--checkpoint-wal-bytes={}", (1 << 20) << random.below(3)),
         "--log-level=debug".to_owned(),

@@ -168,6 +168,7 @@ fn invalid_values_are_rejected_with_etcds_messages() {
         "error setting up initial cluster: URL scheme must be http, https, unix, or unixs: foo"
     );
     assert_eq!(invalid(&["--cores", "1025"]), "--cores[1025] must be between 0 and 1024");
+    assert_eq!(invalid(&["--min-shards", "0"]), "--min-shards[0] must be between 1 and 1024");
     let bytes = "--checkpoint-wal-bytes[0] must be between 32768 and 18446744073709551615";
     assert_eq!(invalid(&["--checkpoint-wal-bytes", "0"]), bytes);
     let years = "--self-signed-cert-validity[8000] must be between 0 and 7900";

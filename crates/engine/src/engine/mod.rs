@@ -591,6 +591,7 @@ impl Engine {
         if let Some(coordinator) = &self.coordinator {
             stats.bytes = EMPTY_BYTES + coordinator.checkpoint.garbage_bytes() as usize;
             stats.bytes_in_use = EMPTY_BYTES as i64;
+            stats.shards = self.core.control.map.lanes().len();
             stats.leases_expired = coordinator.leases.ends.expired;
             stats.is_disk_full = coordinator.own.space.is_disk_full;
             stats.is_corrupt = coordinator.corruption.is_corrupt;

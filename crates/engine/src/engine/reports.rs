@@ -6,6 +6,7 @@ use cored_store::types::CoreId;
 use crate::engine::core::Core;
 use crate::engine::message::moves;
 use crate::engine::turn::{Effects, LogEvent};
+use crate::route::balance::shards_min;
 
 /// Interval between load reports, and between balancing decisions.
 pub const REPORT_MS: u64 = 1000;
@@ -14,6 +15,10 @@ pub const REPORT_MS: u64 = 1000;
 /// operations since the last one. A smaller load hardly affects the balancer, so its report may be
 /// late.
 const BUSY_OPERATIONS: u64 = 100;
+
+/// A core without operations on keys reports only if it has used this much CPU time, so that idle
+/// cores do not wake core 0.
+const REPORTED_US_MIN: u64 = 20_000;
 
 /// The bytes charged to the quota per lease, roughly the memory for its timers. Without this
 /// charge, clients could create unlimited leases.
@@ -24,7 +29,7 @@ const LEASE_MEMORY_BYTES: usize = 256;
 pub struct Reports {
     /// Requests since the last load report.
     pub requests: u64,
-    /// The time that this core's thread has spent working since the last load report.
+    /// The CPU time of this core's thread since the last load report.
     pub busy_us: u64,
     load_due_ms: u64,
     /// The last reported size of the leases.
@@ -46,18 +51,25 @@ impl Reports {
         }
         self.load_due_ms = (core.now_ms() + 1).next_multiple_of(REPORT_MS);
         let ranges = core.control.map.starts().len();
+        let shards_min = shards_min(core.lane_count, core.core_count, &core.limits);
+        if core.is_leading() && core.control.map.lanes().len() < shards_min {
+            // The balancer divides ranges at sampled keys, and there may be no operations.
+            for state in &mut core.lanes {
+                for range in core.control.map.of_lane(state.lane()) {
+                    state.shard.sample_stored_keys(&range);
+                }
+            }
+        }
         let mut loads = Vec::new();
         for state in &mut core.lanes {
             if let Some(load) = state.shard.sampler().take(ranges) {
                 loads.push(load);
             }
         }
-        let requests = std::mem::take(&mut self.requests);
+        self.requests = 0;
         let busy_us = std::mem::take(&mut self.busy_us);
-        // Skip the report if the core had neither requests nor operations on keys. Even if
-        // `busy_us` is high, moving keys would not relieve the core.
-        if requests > 0 || !loads.is_empty() {
-            core.send(CoreId(0), moves::Message::Load { requests, busy_us, loads }, fx);
+        if busy_us >= REPORTED_US_MIN || !loads.is_empty() {
+            core.send(CoreId(0), moves::Message::Load { busy_us, loads }, fx);
         }
         true
     }

@@ -18,6 +18,8 @@ pub struct CoreStats {
     pub bytes_in_use: i64,
     /// Live keys.
     pub keys: usize,
+    /// The shards that own a range of keys. Set only on lane 0's core.
+    pub shards: usize,
     pub compacted: Revision,
     /// Versions removed by compaction.
     pub collected: u64,

@@ -1,8 +1,8 @@
-//! Facts that the cores publish for other threads to poll, so that no message or wakeup is needed.
+//! Facts that threads publish for others to poll, so that no message or wakeup is needed.
 //! No other data depends on them, so all accesses are relaxed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use cored_store::types::CoreId;
 
@@ -10,14 +10,21 @@ use cored_store::types::CoreId;
 pub struct Activity {
     /// For each core, whether it has ticked since the coordinator last checked.
     has_ticked: Box<[AtomicBool]>,
-    /// The core that owns all keys, or `usize::MAX` while the range map has several ranges.
-    pub core_with_keys: Arc<AtomicUsize>,
+    /// The connections belong on this many cores, counted from core 0. At least 1.
+    pub cores_in_use: Arc<AtomicUsize>,
+    /// The CPU time per second that other processes leave to this member. Until that has been
+    /// measured, and in the simulation, each core has a CPU.
+    pub available_cpu_us: AtomicU64,
 }
 
 impl Activity {
     pub fn new(cores: u16) -> Activity {
         let has_ticked = (0..cores).map(|_| AtomicBool::new(false)).collect();
-        Activity { has_ticked, core_with_keys: Arc::default() }
+        Activity {
+            has_ticked,
+            cores_in_use: Arc::new(1.into()),
+            available_cpu_us: (u64::from(cores) * 1_000_000).into(),
+        }
     }
 
     pub fn note_tick(&self, core: CoreId) {

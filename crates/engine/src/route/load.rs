@@ -2,7 +2,7 @@
 //! samples of one second.
 //!
 //! The load on keys is a number of operations, not a time, because timing each operation would cost
-//! too much. The cores' busy time, which the balancer also uses, is measured elsewhere.
+//! too much. The cores' CPU time, which the balancer also uses, is measured elsewhere.
 
 use bytes::Bytes;
 use cored_store::types::KeyRange;

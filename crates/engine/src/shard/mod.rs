@@ -22,7 +22,7 @@ use cored_store::tenants::Tenants;
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use cored_store::watch::{MovedWatchers, Registry};
 
-use crate::route::load::Sampler;
+use crate::route::load::{SAMPLES_MAX, Sampler};
 
 /// The keys of one lane, with their leases and watchers.
 #[derive(Debug, Default)]
@@ -143,6 +143,14 @@ impl Shard {
 
     pub fn sampler(&mut self) -> &mut Sampler {
         &mut self.sampler
+    }
+
+    /// Samples the first keys of `range`, as if each had been read.
+    pub fn sample_stored_keys(&mut self, range: &KeyRange) {
+        self.store.scan_some(range, Revision::MAX, SAMPLES_MAX, &mut |version| {
+            self.sampler.record(version.key);
+            true
+        });
     }
 
     /// The operations since the last load report.

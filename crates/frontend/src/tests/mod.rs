@@ -404,15 +404,15 @@ fn pipelined_requests_are_all_served() {
 }
 
 #[test]
-fn new_connections_go_to_the_keys_unless_those_are_spread() {
-    assert_eq!(connections_per_core(6, 1), [0, 6, 0]);
-    assert_eq!(connections_per_core(5, usize::MAX), [2, 2, 1]);
+fn new_connections_go_to_the_cores_in_use() {
+    assert_eq!(connections_per_core(6, 1), [6, 0, 0]);
+    assert_eq!(connections_per_core(5, 3), [2, 2, 1]);
 }
 
-fn connections_per_core(connections_max: usize, keys: usize) -> Vec<usize> {
+fn connections_per_core(connections_max: usize, in_use: usize) -> Vec<usize> {
     let limits = FrontLimits { connections_max, ..FrontLimits::default() };
-    let keys = std::sync::Arc::new(keys.into());
-    let (address, mut acceptor, incoming) = test_server::accept(None, 3, keys, &limits);
+    let in_use = std::sync::Arc::new(in_use.into());
+    let (address, mut acceptor, incoming) = test_server::accept(None, 3, in_use, &limits);
     let connect = |_| std::net::TcpStream::connect(address).expect("listening");
     let clients: Vec<_> = (0..connections_max + 2).map(connect).collect();
     wait_until("the limit is reached", || acceptor.open() == connections_max);
@@ -433,6 +433,10 @@ fn connections_per_core(connections_max: usize, keys: usize) -> Vec<usize> {
 #[test]
 fn a_connection_moves_to_the_keys_without_its_client_noticing() {
     let server = TestServer::build(FrontLimits::default(), None, 2);
+    // The first connection takes core 0, so the client's goes to core 1.
+    server.in_use.store(2, std::sync::atomic::Ordering::Relaxed);
+    let other = std::net::TcpStream::connect(server.address).expect("listening");
+    wait_until("it is accepted", || server.open_connections() == 1);
     test_server::client(&server, async |client| {
         // The response names the thread. Its headers come from the HPACK tables, which must move too.
         let thread = async || {
@@ -442,13 +446,12 @@ fn a_connection_moves_to_the_keys_without_its_client_noticing() {
             response.body
         };
         let first = thread().await;
-        for core in [1, 0] {
-            server.keys.store(core, std::sync::atomic::Ordering::Relaxed);
-            let deadline = cored_net::testing::wait::Deadline::start();
-            while (thread().await == first) != (core == 0) {
-                deadline.check("the connection moves");
-            }
+        server.in_use.store(1, std::sync::atomic::Ordering::Relaxed);
+        let deadline = cored_net::testing::wait::Deadline::start();
+        while thread().await == first {
+            deadline.check("the connection moves");
         }
     });
-    assert!(server.open_connections() <= 1);
+    assert!(server.open_connections() <= 2);
+    drop(other);
 }

@@ -154,22 +154,22 @@ impl Service for Echo {
 pub(super) fn accept(
     tls: Option<tls::Server>,
     cores: usize,
-    keys: Arc<AtomicUsize>,
+    in_use: Arc<AtomicUsize>,
     limits: &FrontLimits,
 ) -> (SocketAddr, Acceptor, Vec<Incoming>) {
     let socket = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = socket.local_addr().expect("bound");
     let security = if tls.is_some() { Security::Tls } else { Security::Plain };
     let listener = Listener::tcp(socket, Protocols::All, security).expect("it listens");
-    let (mut acceptor, incoming) = Acceptor::start(tls, cores, keys, limits).expect("threads");
+    let (mut acceptor, incoming) = Acceptor::start(tls, cores, in_use, limits).expect("threads");
     acceptor.accept_from(vec![listener]).expect("a thread");
     (address, acceptor, incoming)
 }
 
 pub(super) struct TestServer {
     pub(super) address: SocketAddr,
-    /// The core that has all keys.
-    pub(super) keys: Arc<AtomicUsize>,
+    /// The number of cores in use.
+    pub(super) in_use: Arc<AtomicUsize>,
     pub(super) heard: EventLog,
     /// By core.
     pub(super) metrics: Vec<Arc<CoreMetrics>>,
@@ -193,8 +193,8 @@ impl TestServer {
     }
 
     pub(super) fn build(limits: FrontLimits, tls: Option<tls::Server>, cores: usize) -> TestServer {
-        let keys = Arc::default();
-        let (address, acceptor, incoming) = accept(tls, cores, Arc::clone(&keys), &limits);
+        let in_use = Arc::new(1.into());
+        let (address, acceptor, incoming) = accept(tls, cores, Arc::clone(&in_use), &limits);
         let heard = EventLog::default();
         let metrics: Vec<Arc<CoreMetrics>> = (0..cores).map(|_| Arc::default()).collect();
         let memory = incoming.iter().map(Incoming::client_memory).collect();
@@ -221,7 +221,7 @@ impl TestServer {
         }
         TestServer {
             address,
-            keys,
+            in_use,
             heard,
             metrics,
             memory,

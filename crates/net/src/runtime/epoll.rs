@@ -1,6 +1,5 @@
 //! The epoll executor: a single-threaded tokio runtime.
 
-use std::cell::Cell;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
@@ -13,13 +12,6 @@ use tokio::runtime::{Builder, LocalOptions};
 use tokio::task;
 use tokio::time::{Instant, Sleep};
 
-use super::add_idle_time;
-
-thread_local! {
-    /// Since when the runtime has had no runnable task.
-    static PARKED: Cell<Option<Instant>> = const { Cell::new(None) };
-}
-
 /// Runs `main` on a new runtime, exempt from tokio's cooperative budget. When that budget is used
 /// up, even a ready future returns `Pending`. [`Timer::set`] polls its timer only once, so it could
 /// miss an expiry.
@@ -27,8 +19,6 @@ pub(super) fn run<F: Future>(main: F) -> io::Result<F::Output> {
     let runtime = Builder::new_current_thread()
         .enable_io()
         .enable_time()
-        .on_thread_park(|| PARKED.set(Some(Instant::now())))
-        .on_thread_unpark(|| add_idle_time(PARKED.take().map_or(Duration::ZERO, |at| at.elapsed())))
         .build_local(LocalOptions::default())?;
     Ok(runtime.block_on(task::unconstrained(main)))
 }

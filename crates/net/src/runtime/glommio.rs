@@ -25,7 +25,6 @@ use rustix::event::{EventfdFlags, eventfd};
 use rustix::thread::{MembarrierCommand, membarrier};
 use slab::Slab;
 
-use super::add_idle_time;
 use super::ring::{EventFd, Ring};
 
 /// A century. glommio's preempt timer is set to this, because glommio may sleep when it fires.
@@ -191,9 +190,6 @@ impl Executor {
                     self.ring.poll(Duration::ZERO);
                 }
                 polled = Instant::now();
-                if is_idle {
-                    add_idle_time(polled - now);
-                }
                 self.wake_due(polled);
             }
             self.has_woken.set(false);

@@ -37,17 +37,6 @@ pub enum Driver {
 
 thread_local! {
     static DRIVER: Cell<Option<Driver>> = const { Cell::new(None) };
-    static IDLE_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-}
-
-/// The total time for which this thread's executor has slept because no task was runnable.
-/// Unlike with CPU time, a thread that is preempted counts as busy: its clients wait all the same.
-pub fn idle_time() -> Duration {
-    IDLE_TIME.get()
-}
-
-fn add_idle_time(more: Duration) {
-    IDLE_TIME.set(IDLE_TIME.get() + more);
 }
 
 fn current() -> Driver {

@@ -61,9 +61,9 @@ fn no_core_does_more_than_twice_its_share_of_an_even_load() {
         for (name, counter) in Counts::ALL {
             let (_, median) = cost.highest_and_median(counter);
             // Core 0 confirms reads, and on a follower it merges all lanes. It sends each core a
-            // message per turn for that, and reads each record's header.
+            // message per turn for that, and reads each record's header, besides decoding its own.
             let coordinating = match name {
-                "decoded" => cost.operations,
+                "decoded" => cost.operations + cost.cores[0].applied,
                 "messages" => cost.cores[0].turns * cost.cores.len() as u64,
                 _ => 0,
             };

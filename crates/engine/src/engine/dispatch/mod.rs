@@ -268,9 +268,9 @@ fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut
         Message::Arrived { has_layers } => {
             engine.coordinate(|coordinator, core| coordinator.move_ended(core, has_layers, fx))
         }
-        Message::Load { requests, busy_us, loads } => {
+        Message::Load { busy_us, loads } => {
             engine.coordinate(|coordinator, _| {
-                coordinator.moves.loads.core_reported(from, requests, busy_us, loads)
+                coordinator.moves.loads.core_reported(from, busy_us, loads)
             });
         }
     }

@@ -15,9 +15,9 @@ pub enum Message {
     Keys { to: LaneId, keys: MovedKeys },
     /// The new owner has the range. `has_layers` is set if it came with sealed layers.
     Arrived { has_layers: bool },
-    /// To the coordinator, for the balancer: the sender's number of requests, its busy time and the
-    /// load of each of its shards, all since its last report.
-    Load { requests: u64, busy_us: u64, loads: Vec<Load> },
+    /// To the coordinator, for the balancer: the sender's CPU time and the load of each of its
+    /// shards, both since its last report.
+    Load { busy_us: u64, loads: Vec<Load> },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

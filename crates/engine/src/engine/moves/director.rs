@@ -1,8 +1,6 @@
 //! The coordinator's side of range moves: the leader decides what to move, and every member
 //! starts the hand-overs.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use cored_store::redo::Control;
 use cored_store::types::{KeyRange, LaneId};
 
@@ -82,16 +80,9 @@ impl RangeMoves {
     }
 
     /// Once per second, passes the measured load to the balancer. A follower sends it to the leader
-    /// instead. Also publishes which core owns all keys, if one range covers them. The frontend
-    /// uses that to place new connections.
+    /// instead.
     pub fn tick(&mut self, core: &Core, fx: &mut Effects) {
         let Some(second) = self.loads.take(core) else { return };
-        // The core that owns all keys, or `usize::MAX` if the range map has several ranges.
-        let core_with_keys = match core.control.map.starts() {
-            [(_, lane)] => core.core_of(*lane).0.into(),
-            _ => usize::MAX,
-        };
-        core.order.activity().core_with_keys.store(core_with_keys, Relaxed);
         if core.is_leading() {
             self.balancer.record(second);
             self.is_due = true;
@@ -99,7 +90,7 @@ impl RangeMoves {
             && leader != core.members.id
             && let Some(load) = second.keys.summary()
         {
-            fx.peers.push((leader, PeerMessage::Load { load, busy_us: second.busy_us }));
+            fx.peers.push((leader, PeerMessage::Load { load, busy_us: second.demand_us }));
         }
     }
 

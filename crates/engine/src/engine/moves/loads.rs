@@ -1,13 +1,16 @@
 //! Collects the load reports of a member's cores, and on the leader also those of the followers.
-//! Once per second, it combines them into a [`Second`], the input of the balancer.
+//! Once per second, it combines them into a [`Second`], the input of the balancer, and tells the
+//! frontend how many cores should serve connections.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 
 use cored_store::types::CoreId;
 
 use crate::engine::core::Core;
 use crate::engine::reports::REPORT_MS;
-use crate::route::balance::Second;
+use crate::route::balance::demand::{DemandHistory, demand_us};
+use crate::route::balance::{Second, shards_min};
 use crate::route::load::{Distribution, Load};
 
 /// Busy cores report in their first tick of each second. The reports are combined this long after
@@ -22,9 +25,10 @@ const FOLLOWER_REPORT_MS: u64 = 1250;
 /// The reports that the next call of [`LoadCollector::take`] combines.
 pub struct LoadCollector {
     loads: Vec<Load>,
-    /// For each core, the requests that it has reported since `take` last returned a load.
-    requests: Vec<u64>,
-    busy_us: u64,
+    /// For each core, the CPU time that it has reported since `take` last returned a load.
+    busy_us: Vec<u64>,
+    /// This member's own demand, whatever its role.
+    demand: DemandHistory,
     /// Each follower's latest report.
     followers: BTreeMap<u64, FollowerReport>,
     /// The last second that `take` has returned, as clock time divided by `REPORT_MS`.
@@ -33,32 +37,30 @@ pub struct LoadCollector {
 
 struct FollowerReport {
     load: Load,
-    busy_us: u64,
+    demand_us: u64,
     until_ms: u64,
 }
 
 impl LoadCollector {
     pub fn new(core_count: u16) -> LoadCollector {
-        let requests = vec![0; usize::from(core_count)];
         LoadCollector {
             loads: Vec::new(),
-            requests,
-            busy_us: 0,
+            busy_us: vec![0; usize::from(core_count)],
+            demand: DemandHistory::default(),
             followers: BTreeMap::new(),
             taken: 0,
         }
     }
 
-    pub fn core_reported(&mut self, from: CoreId, requests: u64, busy_us: u64, loads: Vec<Load>) {
-        self.busy_us += busy_us;
-        self.requests[usize::from(from.0)] += requests;
+    pub fn core_reported(&mut self, from: CoreId, busy_us: u64, loads: Vec<Load>) {
+        self.busy_us[usize::from(from.0)] += busy_us;
         self.loads.extend(loads);
     }
 
-    pub fn follower_reported(&mut self, core: &Core, member: u64, load: Load, busy_us: u64) {
+    pub fn follower_reported(&mut self, core: &Core, member: u64, load: Load, demand_us: u64) {
         if core.is_leading() && core.members.others().any(|other| other == member) {
             let until_ms = core.now_ms() + FOLLOWER_REPORT_MS;
-            self.followers.insert(member, FollowerReport { load, busy_us, until_ms });
+            self.followers.insert(member, FollowerReport { load, demand_us, until_ms });
         }
     }
 
@@ -75,11 +77,24 @@ impl LoadCollector {
         let average = |load: Load| Load { operations: load.operations / seconds, ..load };
         let followers = self.followers.values().map(|report| report.load.clone());
         let keys = Distribution::new(self.loads.drain(..).map(average).chain(followers));
-        let requests = self.requests.iter().map(|count| count / seconds).collect();
-        self.requests.fill(0);
-        let own_us = std::mem::take(&mut self.busy_us) / seconds;
-        // The balancer gets the busy time of the busiest member.
-        let busy_us = self.followers.values().map(|report| report.busy_us).fold(own_us, u64::max);
-        Some(Second { keys, requests, busy_us })
+        let busy_us: Vec<_> = self.busy_us.iter().map(|us| us / seconds).collect();
+        self.busy_us.fill(0);
+        let own_us = demand_us(&busy_us, core.order.activity().available_cpu_us.load(Relaxed));
+        self.demand.record(own_us);
+        self.publish_cores_in_use(core);
+        let followers = self.followers.values().map(|report| report.demand_us);
+        Some(Second { keys, demand_us: followers.fold(own_us, u64::max) })
+    }
+
+    /// Connections use the cores that have keys. They use more if the demand or `--min-shards` is
+    /// higher, because watchers and keepalives are a load that no division of the keys spreads.
+    fn publish_cores_in_use(&self, core: &Core) {
+        let published = &core.order.activity().cores_in_use;
+        let mut count = self.demand.cores(published.load(Relaxed)).min(core.core_count.into());
+        count = count.max(shards_min(core.lane_count, core.core_count, &core.limits));
+        for (_, lane) in core.control.map.starts() {
+            count = count.max(usize::from(core.core_of(*lane).0) + 1);
+        }
+        published.store(count, Relaxed);
     }
 }

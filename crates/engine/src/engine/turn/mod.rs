@@ -142,7 +142,7 @@ pub enum Input {
     Tick {
         /// Bytes written to this core's log since the last tick, including padding.
         logged_bytes: u64,
-        /// The time that this core's thread was busy since the last tick.
+        /// The CPU time of this core's thread since the last tick.
         busy_us: u64,
     },
     /// To the coordinator: move a range to another lane. Ignored if the range spans several lanes

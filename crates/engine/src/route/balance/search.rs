@@ -2,6 +2,7 @@
 //!
 //! - A *load* here is not a busy time, but a fraction of all operations of one second. A lane's
 //!   load is that of its ranges, plus its core's *fixed load*: the work that no move changes.
+//!   Connections are not part of it, because the frontend moves them to the cores with less to do.
 //! - The *even load* is the load that each lane with keys would have if the keys were divided
 //!   perfectly.
 //! - A move's *gain* is how far it reduces the higher of its two lanes' loads.
@@ -14,11 +15,20 @@
 
 use cored_store::types::{KeyRange, LaneId};
 
-use super::{Move, SAMPLED_SECONDS, Second};
+use super::{Move, SAMPLED_SECONDS};
 use crate::route::RangeMap;
+use crate::route::load::Distribution;
 
 /// A lane sheds ranges if its load exceeds the even load by this factor.
 const IMBALANCE: f64 = 1.2;
+
+/// The excess must also be this many standard deviations of a random load, or a steady load of few
+/// operations would cause moves by chance.
+const DEVIATIONS_MIN: f64 = 4.0;
+
+/// Core 0's fixed load in a cluster. It handles frontiers and leadership confirmations, and on
+/// followers it merges all lanes.
+const COORDINATOR_SHARE: f64 = 1.0 / 16.0;
 
 /// A move's gain must be at least this fraction of the even load.
 const GAIN_MIN: f64 = 0.1;
@@ -47,7 +57,7 @@ struct LaneLoad {
 
 pub(super) struct MoveSearch<'a> {
     map: &'a RangeMap,
-    seconds: Vec<&'a Second>,
+    seconds: Vec<&'a Distribution>,
     /// The lanes that should hold the keys, with their cores' loads, least loaded first.
     lanes: Vec<LaneLoad>,
     /// The even load; see the module documentation.
@@ -55,19 +65,19 @@ pub(super) struct MoveSearch<'a> {
 }
 
 impl<'a> MoveSearch<'a> {
-    /// `lanes` and `seconds` must not be empty.
+    /// The first `lanes` lanes should hold the keys. There must be a lane and a second.
     pub(super) fn new(
         map: &'a RangeMap,
-        lanes: Vec<LaneId>,
-        seconds: Vec<&'a Second>,
+        lanes: usize,
+        seconds: Vec<&'a Distribution>,
         is_cluster: bool,
     ) -> MoveSearch<'a> {
         let mut search = MoveSearch { map, seconds, lanes: Vec::new(), even: f64::MAX };
-        let fixed = |lane: LaneId| {
-            search.per_second(|second| second.fixed_share(lane.0.into(), is_cluster))
+        let with_fixed_load = |lane: u16| {
+            let fixed = if is_cluster && lane == 0 { COORDINATOR_SHARE } else { 0.0 };
+            LaneLoad { lane: LaneId(lane), load: [fixed; SAMPLED_SECONDS] }
         };
-        let mut lanes: Vec<_> =
-            lanes.into_iter().map(|lane| LaneLoad { lane, load: fixed(lane) }).collect();
+        let mut lanes: Vec<_> = (0..lanes as u16).map(with_fixed_load).collect();
         search.sort_by_load(&mut lanes);
         // Compute the even load. So far, each lane has only its fixed load. All keys together have
         // a load of 1. If the n lanes with the lowest fixed loads share them, each lane carries
@@ -115,7 +125,9 @@ impl<'a> MoveSearch<'a> {
     /// Moves keys from an overloaded lane to the least loaded one.
     pub(super) fn even_out(&self) -> Option<Move> {
         let (to, others) = self.lanes.split_first()?;
-        let is_busy = |from: &&LaneLoad| self.median(from.load) > IMBALANCE * self.even;
+        let deviation = (self.even / self.median(self.per_second(Distribution::operations))).sqrt();
+        let load_max = (IMBALANCE * self.even).max(self.even + DEVIATIONS_MIN * deviation);
+        let is_busy = |from: &&LaneLoad| self.median(from.load) > load_max;
         for from in others.iter().rev().take_while(is_busy) {
             if let Some(range) = self.best_range(from, to) {
                 return Some(Move { range, to: to.lane });
@@ -133,7 +145,7 @@ impl<'a> MoveSearch<'a> {
         let is_unused = |index: &usize| {
             self.load_of(*index).iter().all(|load| *load < WHOLE_GAIN_MIN * self.even)
         };
-        let index = (0..count).find(is_unused)?;
+        let index = (0..count).filter(is_unused).find(|index| !self.is_only_range(*index))?;
         Some(Move { range: self.map.slot(index), to: self.neighbor(index)?.lane })
     }
 
@@ -173,13 +185,21 @@ impl<'a> MoveSearch<'a> {
         for index in (0..starts.len()).filter(|index| self.map.owner(*index) == from.lane) {
             let slot = self.map.slot(index);
             let [before, after] = self.adjacent(index);
-            offer(&slot.start, slot.end.as_deref(), false);
-            for key in self.seconds[0].keys.keys_in(&slot).filter(|key| **key != slot.start[..]) {
+            if !self.is_only_range(index) {
+                offer(&slot.start, slot.end.as_deref(), false);
+            }
+            for key in self.seconds[0].keys_in(&slot).filter(|key| **key != slot.start[..]) {
                 offer(&slot.start, Some(key), before != Some(to.lane));
                 offer(key, slot.end.as_deref(), after != Some(to.lane));
             }
         }
         best.map(|(_, range)| range)
+    }
+
+    /// Whether the owner of range `index` has no other. Only `gather` may leave a lane without keys.
+    fn is_only_range(&self, index: usize) -> bool {
+        let owner = self.map.owner(index);
+        self.map.starts().iter().filter(|(_, lane)| *lane == owner).count() == 1
     }
 
     /// The owners of the ranges before and after range `index` of the map.
@@ -202,12 +222,10 @@ impl<'a> MoveSearch<'a> {
     }
 
     fn load_between(&self, start: &[u8], end: Option<&[u8]>) -> Shares {
-        self.per_second(|second| {
-            second.keys.share_below(end) - second.keys.share_below(Some(start))
-        })
+        self.per_second(|second| second.share_below(end) - second.share_below(Some(start)))
     }
 
-    fn per_second(&self, share: impl Fn(&Second) -> f64) -> Shares {
+    fn per_second(&self, share: impl Fn(&Distribution) -> f64) -> Shares {
         std::array::from_fn(|index| self.seconds.get(index).map_or(0.0, |second| share(second)))
     }
 

@@ -2,12 +2,18 @@
 
 use cored_random::Random;
 
+use super::demand::{GATHER_SECONDS, demand_us};
 use super::search::RANGES_PER_LANE_MAX;
 use super::*;
 use crate::route::load::{Load, Sampler};
 
 /// The real operations that a simulated one stands for, which keeps the tests fast.
 const SCALE: u64 = 5;
+
+const GATHERED: u64 = GATHER_SECONDS as u64;
+
+/// How much more CPU time an operation takes when the keys are on several cores.
+const SPREAD_COST: f64 = 1.5;
 
 fn key(n: u64) -> Vec<u8> {
     format!("/registry/pods/{n:08}").into_bytes()
@@ -23,10 +29,11 @@ struct Node {
     samplers: Vec<Sampler>,
     balancer: Balancer,
     is_cluster: bool,
-    /// The operations a second up to which one core holds all keys.
+    /// The operations a second that take all of one CPU, if one core holds all keys.
     one_core_rate: u64,
-    /// Each core's client connections, which all send equally many requests.
-    connections: Vec<u64>,
+    cores: usize,
+    /// The CPUs that other processes leave.
+    cpus: f64,
     moves: usize,
     /// Operations of each lane in the last second.
     operations: Vec<u64>,
@@ -34,13 +41,18 @@ struct Node {
 
 impl Node {
     fn new(cores: u16) -> Node {
+        Node::with_shards_min(cores, 1)
+    }
+
+    fn with_shards_min(cores: u16, shards_min: u16) -> Node {
         Node {
             map: RangeMap::default(),
             samplers: (0..32).map(|_| Sampler::default()).collect(),
-            balancer: Balancer::new(32, cores, &Limits::SERVER),
+            balancer: Balancer::new(32, cores, &Limits { shards_min, ..Limits::SERVER }),
             is_cluster: false,
-            one_core_rate: 14_000,
-            connections: vec![1; usize::from(cores)],
+            one_core_rate: 10_000,
+            cores: cores.into(),
+            cpus: cores.into(),
             moves: 0,
             operations: Vec::new(),
         }
@@ -59,10 +71,8 @@ impl Node {
             }
             let loads = self.samplers.iter_mut().filter_map(|it| it.take(self.map.starts().len()));
             let loads = loads.map(|load| Load { operations: load.operations * SCALE, ..load });
-            let total: u64 = self.connections.iter().sum();
-            let requests = self.connections.iter().map(|count| rate * count / total).collect();
-            let busy_us = Limits::SERVER.one_core_busy_us * rate / self.one_core_rate;
-            self.balancer.record(Second { keys: Distribution::new(loads), requests, busy_us });
+            let keys = Distribution::new(loads);
+            self.balancer.record(Second { keys, demand_us: self.demand_us() });
             while let Some(Move { range, to }) = self.balancer.decide(&self.map, self.is_cluster) {
                 assert!(self.map.source(&range, to).is_some(), "{range:?} to {to:?}");
                 self.map = self.map.moved(&range, to);
@@ -72,6 +82,17 @@ impl Node {
         self.moves - before
     }
 
+    fn demand_us(&self) -> u64 {
+        let lanes = self.lanes().len() as f64;
+        let cost = if lanes > 1.0 { SPREAD_COST } else { 1.0 };
+        let busy_us = |operations: &u64| {
+            let wanted = cost * (operations * SCALE) as f64 / self.one_core_rate as f64;
+            (1e6 * wanted.min(1.0).min(self.cpus / lanes)) as u64
+        };
+        let busy_us: Vec<_> = self.operations.iter().map(busy_us).collect();
+        demand_us(&busy_us, (1e6 * self.cpus) as u64)
+    }
+
     fn lanes(&self) -> Vec<u16> {
         self.map.lanes().iter().map(|lane| lane.0).collect()
     }
@@ -79,7 +100,7 @@ impl Node {
     /// A lane's operations in the last second, relative to the average of the cores.
     fn load(&self, lane: usize) -> f64 {
         let total: u64 = self.operations.iter().sum();
-        (self.operations[lane] * self.connections.len() as u64) as f64 / total as f64
+        (self.operations[lane] * self.cores as u64) as f64 / total as f64
     }
 
     fn assert_at_most(&self, most: f64) {
@@ -88,77 +109,89 @@ impl Node {
 }
 
 #[test]
-fn a_high_load_spreads_over_one_lane_of_each_core_within_seconds() {
+fn a_saturating_load_spreads_over_all_cores_within_seconds_and_then_causes_no_moves() {
     for cores in [2, 4, 8, 16] {
         let (mut node, mut keys) = (Node::new(cores), uniform(0, 100_000));
-        node.run(2, 50_000, &mut keys);
+        node.one_core_rate = 1000;
+        let moves = node.run(12, 50_000, &mut keys);
+        assert!(moves <= 2 * usize::from(cores - 1), "{cores} cores: {moves} moves");
         assert_eq!(node.lanes(), Vec::from_iter(0..cores));
-        node.run(4, 50_000, &mut keys);
-        node.assert_at_most(1.2);
-        let moves = node.run(20, 50_000, &mut keys);
-        assert!(moves <= usize::from(cores) / 2, "{cores} cores: {moves} more moves");
-        assert!(node.map.starts().len() <= 3 * usize::from(cores));
+        node.assert_at_most(1.3);
+        assert_eq!(node.run(2 * GATHERED, 50_000, &mut keys), 0, "{cores} cores");
     }
+}
+
+#[test]
+fn keys_spread_only_to_cpus_that_are_free() {
+    for (cpus, lanes) in [(0.7, 1), (1.0, 1), (1.6, 1), (1.8, 2), (2.5, 2), (4.0, 4)] {
+        let mut node = Node { cpus, ..Node::new(4) };
+        node.run(10, 30_000, &mut uniform(0, 100_000));
+        assert_eq!(node.lanes().len(), lanes, "{cpus} CPUs");
+    }
+}
+
+#[test]
+fn no_steady_load_moves_keys_back_and_forth() {
+    for rate in (1000..16_000).step_by(500) {
+        let (mut node, mut keys) = (Node::new(4), uniform(0, 100_000));
+        let moves = node.run(10, rate, &mut keys);
+        assert_eq!(moves == 0, rate < 7500, "{rate} per second");
+        // A client that is served faster takes more CPU time, so that no CPU counts as free.
+        if moves > 0 {
+            node.cpus = node.lanes().len() as f64 - 0.4;
+        }
+        assert_eq!(node.run(3 * GATHERED, rate, &mut keys), 0, "{rate} per second");
+    }
+}
+
+#[test]
+fn a_load_that_varies_around_the_threshold_moves_keys_once() {
+    let (mut node, mut keys) = (Node::new(4), uniform(0, 100_000));
+    for rate in [8000, 5000, 8000, 5000] {
+        node.run(2 * GATHERED, rate, &mut keys);
+    }
+    assert_eq!(node.moves, 1);
 }
 
 #[test]
 fn the_cores_in_use_follow_the_load() {
     let (mut node, mut keys) = (Node::new(16), uniform(0, 100_000));
-    assert_eq!(node.run(12, 10_000, &mut keys), 0);
+    assert_eq!(node.run(12, 7000, &mut keys), 0);
     assert_eq!(node.run(1, 100_000, &mut keys), 0, "one second is only a burst");
-    assert_eq!(node.run(2, 10_000, &mut keys), 0);
-    node.run(4, 17_000, &mut keys);
+    assert_eq!(node.run(2, 7000, &mut keys), 0);
+    node.run(4, 9000, &mut keys);
     assert_eq!(node.lanes(), [0, 1]);
-    assert_eq!(node.run(12, 13_000, &mut keys), 0, "just below the threshold");
-    node.run(6, 60_000, &mut keys);
+    node.run(12, 100_000, &mut keys);
     assert_eq!(node.lanes().len(), 16);
 
-    assert_eq!(node.run(300, 0, &mut keys) + node.run(300, 50, &mut keys), 0, "idle");
-    assert_eq!(node.run(6, 10_000, &mut keys), 0);
-    node.run(2, 10_000, &mut keys);
-    assert_eq!(node.map.starts(), RangeMap::default().starts());
-    assert_eq!(node.run(20, 10_000, &mut keys), 0);
-}
-
-#[test]
-fn the_load_is_the_time_that_operations_take_and_not_their_number() {
-    let mut keys = uniform(0, 100_000);
-    let mut cheap = Node { one_core_rate: 100_000, ..Node::new(4) };
-    assert_eq!(cheap.run(6, 60_000, &mut keys), 0);
-    let mut costly = Node { one_core_rate: 1000, ..Node::new(4) };
-    costly.run(6, 2000, &mut keys);
-    assert_eq!(costly.lanes(), [0, 1, 2, 3]);
-}
-
-#[test]
-fn a_lower_but_still_high_load_keeps_some_cores() {
-    let (mut node, mut keys) = (Node::new(16), uniform(0, 100_000));
-    node.run(4, 60_000, &mut keys);
-    node.run(14, 17_000, &mut keys);
+    node.run(GATHERED - 1, 13_000, &mut keys);
+    assert_eq!(node.lanes().len(), 16);
+    node.run(4, 13_000, &mut keys);
     assert_eq!(node.lanes(), [0, 1, 2, 3]);
-    node.assert_at_most(4.0 * 1.2);
-    assert!(node.map.starts().len() <= 16);
-    assert!(node.run(20, 17_000, &mut keys) <= 1);
+    node.assert_at_most(4.0 * 1.25);
+
+    assert_eq!(node.run(300, 0, &mut keys) + node.run(300, 50, &mut keys), 0, "idle");
+    node.run(2, 2000, &mut keys);
+    assert_eq!(node.map.starts(), RangeMap::default().starts());
 }
 
 #[test]
-fn recurring_bursts_soon_cause_no_more_gathering() {
-    let (mut node, mut keys) = (Node::new(4), uniform(0, 100_000));
-    let mut gathers = || {
-        node.run(3, 40_000, &mut keys);
-        node.run(25, 1000, &mut keys);
-        node.lanes().len() == 1
-    };
-    assert_eq!([(); 5].map(|()| gathers()), [true, true, false, false, false]);
+fn a_burst_that_recurs_after_idle_time_finds_the_keys_spread() {
+    let (mut node, mut keys) = (Node::new(2), uniform(0, 100_000));
+    for _ in 0..3 {
+        node.run(5, 20_000, &mut keys);
+        node.run(2 * GATHERED, 0, &mut keys);
+    }
+    assert_eq!(node.moves, 1);
 }
 
 #[test]
 fn a_map_from_a_leader_with_more_cores_converges() {
     for (rate, lanes) in [(50_000, &[0, 1][..]), (1000, &[0])] {
         let (mut before, mut keys) = (Node::new(16), uniform(0, 100_000));
-        before.run(3, 50_000, &mut keys);
+        before.run(10, 50_000, &mut keys);
         let mut node = Node { map: before.map, ..Node::new(2) };
-        node.run(10, rate, &mut keys);
+        node.run(GATHERED + 2, rate, &mut keys);
         assert_eq!(node.lanes(), lanes);
         node.assert_at_most(2.4 / lanes.len() as f64);
         assert_eq!(node.run(10, rate, &mut keys), 0);
@@ -166,11 +199,41 @@ fn a_map_from_a_leader_with_more_cores_converges() {
 }
 
 #[test]
-fn cores_with_other_work_get_fewer_keys() {
-    let mut node = Node { is_cluster: true, ..Node::new(16) };
-    node.connections[5] = 4;
-    node.run(8, 60_000, &mut uniform(0, 100_000));
-    assert!(node.load(0) < 0.4 && node.load(5) < 0.2, "{:?}", node.operations);
+fn the_minimum_of_shards_holds_under_any_load_and_up_to_the_cores() {
+    for (shards_min, lanes) in [(3, 3), (16, 16), (20, 16)] {
+        let mut node = Node::with_shards_min(16, shards_min);
+        node.is_cluster = true;
+        assert_eq!(node.run(5, 50, &mut || key(7)), 0, "one key cannot be divided");
+        let mut keys = uniform(0, 100_000);
+        assert_eq!(node.run(1, 500, &mut keys), lanes - 1);
+        for rate in [0, 500, 3000] {
+            node.run(10, rate, &mut keys);
+            assert_eq!(node.lanes().len(), lanes);
+        }
+        node.run(2 * GATHERED, 3000, &mut uniform(50_000, 100));
+        assert_eq!(node.lanes().len(), lanes);
+    }
+}
+
+#[test]
+fn a_light_load_is_evened_out_but_its_noise_moves_nothing() {
+    let (mut node, mut keys) = (Node::with_shards_min(4, 4), uniform(1000, 100_000));
+    node.run(1, 50, &mut uniform(0, 10));
+    node.run(10, 3000, &mut keys);
+    node.assert_at_most(1.4);
+    // `SCALE` would multiply the noise, so these samples stand for one operation each.
+    for _ in 0..300 {
+        let load = Load { operations: 200, keys: (0..200).map(|_| keys().into()).collect() };
+        node.balancer.record(Second { keys: Distribution::new([load]), demand_us: 0 });
+        assert_eq!(node.balancer.decide(&node.map, false), None);
+    }
+}
+
+#[test]
+fn the_coordinator_of_a_cluster_gets_fewer_keys() {
+    let mut node = Node { is_cluster: true, one_core_rate: 1000, ..Node::new(16) };
+    node.run(14, 60_000, &mut uniform(0, 100_000));
+    assert!(node.load(0) < 0.4, "{:?}", node.operations);
     node.assert_at_most(1.35);
 }
 
@@ -215,31 +278,6 @@ fn a_single_hot_key_stays_where_it_is() {
     node.run(6, 30_000, &mut mixed);
     node.assert_at_most(1.3);
     assert!(node.run(30, 30_000, &mut mixed) <= 1);
-}
-
-#[test]
-fn under_low_load_the_keys_move_to_the_clients_core() {
-    let (mut node, mut keys) = (Node::new(3), uniform(0, 1000));
-    for (connections, lane, moves) in [
-        ([1, 2, 0], 0, 0),
-        ([0, 0, 1], 2, 1),
-        ([1, 0, 2], 2, 0),
-        ([1, 20, 0], 1, 1),
-        ([1, 1, 1], 0, 1),
-    ] {
-        node.connections = connections.into();
-        assert_eq!((node.run(HOME_SECONDS, 1500, &mut keys), node.lanes()), (moves, vec![lane]));
-    }
-}
-
-#[test]
-fn clients_that_take_turns_move_the_keys_once_a_minute() {
-    let (mut node, mut keys) = (Node::new(3), uniform(0, 1000));
-    for turn in 0..24 {
-        node.connections = vec![0, turn % 2, 1 - turn % 2];
-        node.run(5, 1500, &mut keys);
-    }
-    assert!(node.moves <= 2, "{} moves", node.moves);
 }
 
 #[test]

@@ -24,13 +24,12 @@ use pb::watch_request::RequestUnion;
 
 use crate::Random;
 use crate::counts::Cost;
-use crate::member::REQUEST_US;
 use crate::users::Users;
 use bench::{Bench, PUT_BYTES, ROUNDS_PER_MS, TICK_MS};
 
 const KEYS: u64 = 8192;
 
-/// A rate at which the balancer uses all cores. The cluster's limits are scaled down to make it so.
+/// A rate that gives the balancer enough samples to even out the load of all cores.
 const BUSY_REQUESTS_PER_S: u64 = 10_000;
 
 /// Runs all loads on members with this many cores.
@@ -38,13 +37,12 @@ const BUSY_REQUESTS_PER_S: u64 = 10_000;
 /// # Panics
 /// If a request fails, or the cluster does not settle.
 pub fn count_work(cores: u16) -> Vec<Cost> {
-    let limits = Limits { one_core_busy_us: 2000 * REQUEST_US, ..Limits::SERVER };
+    let limits = Limits { shards_min: cores, ..Limits::SERVER };
     let mut cluster = Bench::start(3, cores, limits);
     fill(&mut cluster);
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
     spread(&mut cluster, leader);
-    // These loads are short, so the balancer has no time to gather the ranges again.
     let mut costs = lone_puts(&mut cluster, "one client, put at leader", leader);
     costs.extend(lone_puts(&mut cluster, "one client, put at follower", follower));
     costs.extend(even(&mut cluster, "even puts", leader, put));
@@ -95,8 +93,7 @@ fn send_evenly(bench: &mut Bench, member: usize, count: u64, request: fn(u64) ->
     }
 }
 
-/// Reads all keys evenly for eight seconds, in which the balancer spreads them. With many cores,
-/// the noise in its samples keeps causing small moves, so there is no final map to wait for.
+/// Reads all keys evenly for eight seconds, in which the balancer spreads them.
 fn spread(bench: &mut Bench, leader: usize) {
     for _ in 0..8000 / TICK_MS {
         send_evenly(bench, leader, BUSY_REQUESTS_PER_S * TICK_MS / 1000, get);
