@@ -1,9 +1,10 @@
-"""Measures how cored scales with its cores: a single member, and the leader and a follower of three.
+"""Measures how cored scales with its cores: the gain in throughput, and the CPU time of each thread.
 
-It reads the CPU time of each thread, so it also works with more cores than CPUs. Its ceilings are projections; see
-perf/README.md. The row about lease grants needs h2load.
+The gain is that of a single member with default flags over one with --cores 1. The CPU times are those of a single member,
+and of the leader and a follower of three, also with more cores than CPUs. The row about lease grants needs h2load.
 """
 
+import os
 import pathlib
 import re
 import shutil
@@ -11,31 +12,34 @@ import statistics
 import subprocess
 import time
 
-from common.chart import log_chart
 from common.flags import integers
 from common.report import goal, number, ratio, table
-from common.servers import Servers
+from common.servers import Servers, take_turns
 from common.system import CPUS
+from harness import until
 
 TITLE = "Scaling with cores"
-DURATION = "5 minutes"
+DURATION = "10 minutes"
 NEEDS = "h2load (Debian: nghttp2-client) for one row"
 
 ROLES = ["single", "leader", "follower"]
 KEY_COUNT = 40_000
 KEYS = f"--key-prefix /registry/pods/ --key-size 21 --keys {KEY_COUNT}"
-MOVED = "moves keys to another lane"
-# The balancer is done if it has moved no range for this long.
-SETTLED_S = 2
 # A LeaseGrantRequest with a TTL of an hour, after gRPC's prefix.
 GRANT = b"\0\0\0\0\3\x08\x90\x1c"
+
+# The loads that measure the gain, in their order: label, flags, and the goal with two CPUs.
+GAINS = [
+    ("Puts, with a client that competes for the CPUs", "put --clients 200", 0.9),
+    ("Puts, with a cheap client", "put --cheap --clients 1000", 1.5),
+    ("Linearizable reads, with a cheap client", "range --cheap --clients 1000", 1.7),
+]
+CONFIGURATIONS = {"one core": {"cores": 1}, "default": {}}
 
 # The rows of the tables: load, figure and label.
 ROWS = [
     ("put", "cpu", "Saturated put: CPU of all threads (µs)"),
     ("put", "busiest", "Saturated put: CPU of the busiest thread (µs)"),
-    ("put", "ceiling", "Saturated put: projected ceiling (1,000 per second)"),
-    ("put", "rate", "Saturated put: measured rate (1,000 per second)"),
     ("put", "excess", "Saturated put: busiest core / median"),
     ("lone", "turns", "One client's put: turns"),
     ("lone", "cpu", "One client's put: CPU (µs)"),
@@ -70,8 +74,7 @@ class Run:
         self.figures = figures
         members = len(servers.processes)
         threads = max(1, cores // 2)
-        self.has_cpus = members * cores + threads <= CPUS
-        threads = threads if self.has_cpus else 1
+        threads = threads if members * cores + threads <= CPUS else 1
         self.puts = options.puts * threads
         # So many requests in flight that each of 16 cores gets batches, as it would at its limit.
         self.saturating = f"--clients 4000 --conns {max(32, 2 * cores)} --threads {threads}"
@@ -91,13 +94,13 @@ class Run:
         return self.servers.cpu_s(member), thread_seconds(self.servers.processes[member].pid)
 
     def measure(self, load, work, members=None):
-        """Runs `work`, which returns its operations and their rate per second, and records each role's cost."""
+        """Runs `work`, which returns the number of its operations, and records each role's cost."""
         roles = {role: member for role, member in self.roles.items() if members is None or member in members}
         # The counters are read outside the times, because serving /metrics costs CPU time.
         counters = {role: self.counters(member) for role, member in roles.items()}
         before = {role: self.times(member) for role, member in roles.items()}
         started = time.monotonic()
-        operations, per_s = work()
+        operations = work()
         took_s = time.monotonic() - started
         after = {role: self.times(member) for role, member in roles.items()}
         for role, member in roles.items():
@@ -110,39 +113,35 @@ class Run:
             cores = [next(seconds for name, seconds in spent if name == f"core-{core}") for core in range(self.cores)]
             busiest_s = max(seconds for _, seconds in spent) / operations
             figures = {
-                "cpu": 1e6 * cpu_s, "busiest": 1e6 * busiest_s, "ceiling": ratio(1e-3, busiest_s), "turns": turns,
+                "cpu": 1e6 * cpu_s, "busiest": 1e6 * busiest_s, "turns": turns,
                 "log_writes": 1000 * log_writes, "excess": max(cores) / max(statistics.median(cores), 1e-6),
-                "rate": per_s / 1000 if self.has_cpus else None,
             }  # fmt: skip
             self.figures.update({(load, name, role, self.cores): value for name, value in figures.items()})
         print(f"{self.servers.name}: {load}, {took_s:.1f} s", flush=True)
 
     def requests(self, member, flags, count):
         count = max(1, round(count))
-        kind = flags.split()[0]
-        return lambda: (count, self.servers.load(member, f"{flags} --requests {count}")["kinds"][kind]["per_s"])
+
+        def work():
+            self.servers.load(member, f"{flags} --requests {count}")
+            return count
+
+        return work
 
     def idle(self):
         """One operation is 100 µs, so that µs per operation are percent of a CPU."""
         time.sleep(self.options.seconds)
-        return self.options.seconds * 1e4, 1e4
+        return self.options.seconds * 1e4
 
     def spread(self):
-        """Reads all keys evenly until the balancer is done. Reads load the cores more than the load generator."""
-        log = pathlib.Path(self.servers.processes[self.leader].log)
-        flags = f"range {KEYS} --serializable --keys-only --range-keys 48 --clients 300 --conns 32 --warmup 0s"
-        command = self.servers.load_command(self.leader, f"{flags} --duration {self.options.spread_s}s")
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as reader:
-            # The balancer first needs some reports of the load.
-            moves = log.read_text().count(MOVED)
-            since = time.monotonic() + 3
-            while reader.poll() is None and time.monotonic() < since + SETTLED_S:
-                time.sleep(0.2)
-                if (now := log.read_text().count(MOVED)) != moves:
-                    moves = now
-                    since = time.monotonic()
-            reader.terminate()
-        print(f"{self.servers.name}: {moves} ranges have moved", flush=True)
+        """Restarts the members with --min-shards, and reads all keys evenly, so that each core gets as many."""
+        self.servers.flags["min_shards"] = self.cores
+        for member in range(len(self.servers.processes)):
+            self.servers.shut_down(member)
+            self.servers.restart(member)
+        self.find_roles()
+        self.servers.load(self.leader, f"range {KEYS} --cheap --clients 300 --warmup 0s --duration {self.options.spread_s}s")
+        until("a shard on each core", lambda: self.servers.metrics(self.leader)["cored_shards"] == self.cores)
 
     def read(self, load, member):
         flags = f"range {KEYS} --range-keys 100 --keys-only --clients 512 --conns {max(32, 2 * self.cores)}"
@@ -156,7 +155,7 @@ class Run:
         output = subprocess.check_output(command, text=True, timeout=120)
         granted = int(re.search(r"(\d+) succeeded", output)[1])
         assert granted > 0, "no lease was granted"
-        return granted, float(re.search(r"([\d.]+) req/s", output)[1])
+        return granted
 
     def fail_over(self):
         """Kills the leader, and reads from the follower as soon as there is a new leader."""
@@ -204,7 +203,6 @@ def goals(figures, counts):
         goal("Reads at a follower: busiest core / median", of("read", "excess", "follower"), "≤", 2),
         goal("The same right after a failover", of("failover", "excess", "follower"), "≤", 2),
         *(goal(f"Saturated put: CPU / that with 1 core, {role}", of("put", "cpu", role, 1), "≤", 1.5) for role in ROLES),
-        *(goal(f"Projected ceiling of puts / that with 1 core, {role}", of("put", "ceiling", role, 1), "≥", 10) for role in ROLES),
         goal("Page of 500 keys: CPU / that with 1 core", of("page", "cpu", "single", 1), "≤", 2),
         goal("Lease grant: busiest thread / that with 1 core", of("grant", "busiest", "single", 1), "≤", 0.5),
         goal("10,000 puts per second: log writes / those with 1 core", of("moderate", "log_writes", "single", 1), "≤", 2),
@@ -218,43 +216,78 @@ def details(figures, counts, role):
     return table([f"{role}, cores:", *counts], rows)
 
 
-def svg_chart(ceilings, counts):
-    """`ceilings` is {role: [(cores, thousands per second)]}. Both axes are logarithmic, so that perfect scaling is a straight line."""
-    first = next(iter(ceilings.values()))[0]
-    linear = [(cores, first[1] * cores / first[0]) for cores in counts]
-    return log_chart("Projected ceiling of puts (1,000 per second)", "cores", ceilings, 2, ("linear scaling", linear))
+def measure_rates(options, report):
+    """Returns, by load and configuration, the rate, the client's CPU time per call and the shards in use of each round."""
+    results = {}
+    for round_index in range(options.rounds):
+        for configuration in take_turns(list(CONFIGURATIONS), round_index):
+            name = f"{configuration.replace(' ', '-')}-{round_index + 1}"
+            flags = CONFIGURATIONS[configuration] | {"auto_compaction_retention": "3s"}
+            with report.step(name), Servers(name, options.cored, 1, options.loadgen, **flags) as servers:
+                servers.load(0, "fill")
+                for label, load, _ in GAINS:
+                    result = servers.load(0, f"{load} --warmup {options.load_s}s --duration {options.load_s}s")
+                    figures = {
+                        "per_s": result["kinds"][load.split()[0]]["per_s"], "client_us": result["cpu"]["own_us_per_op"],
+                        "shards": servers.metrics(0)["cored_shards"],
+                    }  # fmt: skip
+                    results.setdefault((label, configuration), {})[round_index] = figures
+                    print(f"{name}: {load}: {figures}", flush=True)
+            # Deleting the data may stall the disk, which must not fall into the next measurement.
+            os.sync()
+    return results
 
 
-def text(figures, counts, report):
+def gains(results):
+    rows = []
+    for label, _, bound in GAINS:
+        one, default = (results.get((label, configuration), {}) for configuration in CONFIGURATIONS)
+        ratios = [default[index]["per_s"] / one[index]["per_s"] for index in one if index in default]
+        if not ratios:
+            continue
+
+        def median(rounds, figure):
+            return number(statistics.median(figures[figure] for figures in rounds.values()))
+
+        _, *verdict = goal(label, statistics.median(ratios), "≥", bound)
+        shards = "; ".join(f"{figures['shards']:.0f}" for figures in default.values())
+        measured = [median(one, "per_s"), median(default, "per_s"), median(default, "client_us")]
+        rows.append([label, *measured, shards, "; ".join(map(number, ratios)), *verdict])
+    heading = ["per second", "one core", "default", "client's µs", "shards", "gain by round", "gain", "goal with 2 CPUs", "met"]
+    return table(heading, rows)
+
+
+def text(results, figures, counts):
     body = (
-        f"A ceiling is 1 / the busiest thread's CPU time per operation. **It is a projection, not a measured rate.** Rates "
-        f"are shown only where the {CPUS} CPUs suffice for all cores and the load generator. Each figure comes from one run. "
-        f"The store has {KEY_COUNT:,} keys with values of 256 bytes. Before the saturated loads, reads make the balancer "
-        f"spread them.\n\n{goals(figures, counts)}"
+        f"## Throughput\n\nA single member with default flags, against one with `--cores 1`. Both have 100,000 keys with values of "
+        f"256 bytes, and compact every 3 s. They take turns, and the gain is the median of the rounds.\n\n{gains(results)}"
     )
-    points = {role: [(cores, figures.get(("put", "ceiling", role, cores))) for cores in counts] for role in ROLES}
-    ceilings = {role: measured for role in ROLES if (measured := [point for point in points[role] if point[1]])}
-    if ceilings:
-        chart = report.add_chart("ceilings", "The ceilings by the number of cores", svg_chart(ceilings, counts))
-        body += f"\n## Projected ceiling of puts\n\n{chart}\n"
-    body += "\n## All figures\n" + "".join(f"\n{details(figures, counts, role)}" for role in ROLES)
+    if counts:
+        body += (
+            f"\n## CPU time\n\nEach figure comes from one run, on {CPUS} CPUs. The store has {KEY_COUNT:,} keys with values of 256 "
+            f"bytes. Before the saturated loads, `--min-shards` spreads them over all cores.\n\n{goals(figures, counts)}"
+        )
+        body += "".join(f"\n{details(figures, counts, role)}" for role in ROLES)
     return body
 
 
 def add_flags(parser):
-    parser.add_size("--cores", integers, default="1,2,4,8,16", quick="1,2", help="the numbers of cores")
+    parser.add_size("--cores", integers, default="1,2,4,8,16", quick="1,2", help="the numbers of cores for the CPU times; 0 for none")
+    parser.add_size("--rounds", int, default=5, quick=1, help="how often the gain is measured")
 
 
 def run(options, report):
-    counts = sorted(options.cores)
+    counts = sorted(set(options.cores) - {0})
     options.puts = 4000 if options.quick else 80_000
     options.seconds = 0.1 if options.quick else 2
-    options.spread_s = 0.5 if options.quick else 12
+    options.spread_s = 0.5 if options.quick else 8
+    options.load_s = 0.3 if options.quick else 5
+    results = measure_rates(options, report)
     figures = {}
     for cores in counts:
         for members in 1, 3:
             name = f"{members}-members-{cores}-cores"
-            flags = {"cores": cores, "log_level": "debug", "warning_unary_request_duration": "60s"}
+            flags = {"cores": cores, "warning_unary_request_duration": "60s"}
             with report.step(name), Servers(name, options.cored, members, options.loadgen, **flags) as servers:
                 Run(servers, cores, options, figures).all_loads()
-    return text(figures, counts, report)
+    return text(results, figures, counts)
