@@ -70,7 +70,8 @@ class BucketVolume(contextlib.ExitStack):
         self.callback(daemon.terminate)
         self.monitor = self.enter_context(self.enter_context(ours).makefile("rw"))
         self.execute("qmp_capabilities")
-        self.device = subprocess.check_output(["losetup", "--find", "--show", "--direct-io=on", image], text=True).strip()
+        # Without direct I/O, the device sends one write at a time. The export of QEMU 7.2 mixes up concurrent ones.
+        self.device = subprocess.check_output(["losetup", "--find", "--show", "--direct-io=off", image], text=True).strip()
         self.attributes = pathlib.Path("/sys/block", os.path.basename(self.device))
         self.callback(until, "a detached loop device", lambda: not (self.attributes / "loop").exists())
         self.callback(subprocess.run, ["losetup", "--detach", self.device], check=True)
