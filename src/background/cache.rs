@@ -7,7 +7,7 @@ use std::time::Instant;
 use cored_disk::checkpoints::{Throttle, ThrottleOverride};
 use cored_store::mvcc::checkpoint::Checkpoint;
 
-use super::priority::yield_to_cores;
+use super::priority::enter_background;
 
 /// Filling the cache pauses after this many bytes.
 const STEP_BYTES: usize = 512 << 10;
@@ -15,7 +15,7 @@ const STEP_BYTES: usize = 512 << 10;
 /// Starts a thread that reads the latest values into the cache, if they all fit.
 pub(super) fn warm(checkpoint: Arc<Checkpoint>) {
     let work = move || {
-        yield_to_cores();
+        enter_background();
         let began = Instant::now();
         let mut pace = Throttle::new(ThrottleOverride::default());
         let mut bytes = 0;

@@ -28,7 +28,7 @@ use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
 
 use super::cache;
-use super::priority::yield_to_cores;
+use super::priority::enter_background;
 use crate::allocator;
 use crate::node::logging;
 
@@ -89,7 +89,7 @@ impl Background {
         let copying = Arc::new(AtomicBool::new(false));
         let is_copying = Arc::clone(&copying);
         thread::Builder::new().name("background".to_owned()).spawn(move || {
-            yield_to_cores();
+            enter_background();
             // Remove files left by an earlier process.
             checkpoints.tidy_up();
             let mut scrub = Scrub { part: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };

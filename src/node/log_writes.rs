@@ -1,5 +1,5 @@
-//! Follows the writes of a core's log: records their latency, and holds them back for a disk that
-//! [limits its operations](cored_disk::pacing).
+//! Follows the writes of a core's log: records their latency, and holds them back until they are
+//! [due](cored_disk::pacing).
 
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -11,14 +11,14 @@ use cored_wal::{Disk, Log, Stats};
 
 pub(super) struct LogWrites {
     pacer: LogPacer<'static>,
-    /// Most disks never need it.
+    /// Created when it is first needed.
     timer: Option<Timer>,
     /// The log's counters as last seen.
     seen: Stats,
 }
 
 impl LogWrites {
-    pub(super) fn new(stats: &Stats, disk: &'static DiskPacer) -> LogWrites {
+    pub(super) fn new(stats: &Stats, disk: Option<&'static DiskPacer>) -> LogWrites {
         LogWrites { pacer: LogPacer::new(disk), timer: None, seen: *stats }
     }
 
@@ -31,15 +31,7 @@ impl LogWrites {
 
     fn apply<D: Disk>(&self, log: &mut Log<D>) {
         log.hold_back(self.pacer.holds_back());
-        log.hold_back_jobs(self.pacer.holds_back_jobs());
-    }
-
-    /// Call before a turn appends its records.
-    pub(super) fn before_append<D: Disk>(&mut self, log: &mut Log<D>) {
-        if log.pending() {
-            self.pacer.record_queued();
-            log.hold_back(self.pacer.holds_back());
-        }
+        log.hold_back_jobs(self.pacer.holds_back_jobs(log.is_prepare_behind()));
     }
 
     /// Detects started and completed writes from the log's counters. Call after anything that can
@@ -61,8 +53,10 @@ impl LogWrites {
     }
 
     fn count(&mut self, stats: &Stats, metrics: &CoreMetrics, now: Instant) {
-        for _ in self.seen.groups_started..stats.groups_started {
-            self.pacer.write_started(now);
+        let started = stats.groups_started - self.seen.groups_started;
+        for _ in 0..started {
+            self.pacer
+                .write_started((stats.bytes_started - self.seen.bytes_started) / started, now);
         }
         for _ in self.seen.groups_finished..stats.groups_finished {
             if let Some(took) = self.pacer.write_finished(now) {
@@ -93,14 +87,11 @@ impl LogWrites {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
 
     #[test]
     fn each_write_is_timed_once() {
-        let disk = DiskPacer::of_logs(Path::new("."), Path::new("."));
-        let mut writes = LogWrites::new(&Stats::default(), disk);
+        let mut writes = LogWrites::new(&Stats::default(), None);
         let metrics = CoreMetrics::default();
         for (groups_started, groups_finished) in [(1, 0), (2, 0), (2, 1), (2, 1), (4, 4)] {
             let stats = Stats { groups_started, groups_finished, ..Stats::default() };

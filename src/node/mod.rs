@@ -129,6 +129,7 @@ pub fn prepare() {
 /// Runs a member until it is stopped by a signal or fails. Must be called once, after [`prepare`].
 /// Acknowledged writes are durable even if this returns an error.
 pub fn run(config: Config) -> Result<(), Failure> {
+    cored_disk::pacing::set_limit(config.disk_iops);
     let first_seen = applicant::directory_id(&config);
     let Err(failure) = run_member(config.clone()) else { return Ok(()) };
     let Some(why) = applicant::reason_to_apply(&config, &failure) else { return Err(failure) };

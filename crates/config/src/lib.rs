@@ -137,6 +137,8 @@ pub struct Config {
     pub checkpoint_wal_bytes: u64,
     /// `--checkpoint-wal-bytes` was not set, so the WAL limit scales with the store's size.
     pub scales_wal_limit: bool,
+    /// Operations per second. `None` if the disk has no limit.
+    pub disk_iops: Option<u64>,
     /// `None` if `--value-cache-bytes` was not set, so that the size follows the memory limit.
     pub value_cache_bytes: Option<u64>,
     pub io: Io,

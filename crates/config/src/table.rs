@@ -550,6 +550,7 @@ pub const FLAGS: &[Flag] = &[
         "Write a checkpoint after this many bytes of WAL, or when new data occupies an eighth of\n\
          memory. If unset, the limit is lower for a small store and higher for a large one.",
     ),
+    own("disk-iops", "0", Form::Count, "The disk's limit in operations per second. 0 for none."),
     own(
         "value-cache-bytes",
         "0",

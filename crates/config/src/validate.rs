@@ -32,6 +32,10 @@ const YEARS_MAX: u64 = 7900;
 /// Minimum `--checkpoint-wal-bytes`. Any lower, and every write would trigger a checkpoint.
 const CHECKPOINT_WAL_BYTES_MIN: u64 = 32 << 10;
 
+/// Bounds of `--disk-iops`. Any lower, and the wait for a few writes would look like a stalled disk.
+const DISK_IOPS_MIN: u64 = 100;
+const DISK_IOPS_MAX: u64 = 10_000_000;
+
 /// Maximum `--cores`. A member accepts this many connections from each peer, one per core.
 const CORES_MAX: u64 = 1024;
 
@@ -194,6 +198,7 @@ pub(super) fn config(
         lanes: u16::try_from(lanes).ok().filter(|lanes| *lanes > 0),
         checkpoint_wal_bytes,
         scales_wal_limit: !values.is_set("checkpoint-wal-bytes"),
+        disk_iops: disk_iops(values)?,
         value_cache_bytes: value_cache_bytes(values)?,
         io: match values.text("io") {
             "uring" => Io::Uring,
@@ -247,6 +252,13 @@ fn compact_hash_check_time(
         Duration::ZERO => Err(Error::CompactHashCheckTime),
         time => Ok(features.has(COMPACT_HASH_CHECK).then_some(time)),
     }
+}
+
+fn disk_iops(values: &Values) -> Result<Option<u64>, Error> {
+    if values.count("disk-iops") == 0 {
+        return Ok(None);
+    }
+    within(values, "disk-iops", DISK_IOPS_MIN, DISK_IOPS_MAX).map(Some)
 }
 
 /// Returns `None` if the flag is not set.

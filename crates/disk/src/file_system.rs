@@ -7,14 +7,18 @@
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use rustix::fs::{OFlags, fadvise, fcntl_setfl};
 
 use crate::files::{self, DIRECTORY_MODE, FILE_MODE, step};
-use crate::pacing::wait_for_slot;
+use crate::pacing::{self, Operation};
+
+/// A file that is written in sequence is synced whenever it has grown by this much. Otherwise its
+/// data would collect in the caches, and the next write of a log would have to flush it all, which
+/// took 1.4 ms per MiB on a virtual disk.
+const UNSYNCED_BYTES_MAX: u64 = 1 << 20;
 
 pub trait FileSystem: Debug + Send + Sync {
     /// Opens a file, or a directory with [`Access::Read`].
@@ -97,8 +101,6 @@ pub enum Advice {
     Direct,
     /// Evict the file's clean pages, and do not read ahead.
     ReadFromDisk,
-    /// Start to write this range, so that the final sync has less to do.
-    WriteBack { offset: u64, len_bytes: usize },
 }
 
 /// The operating system's files. Their reads, writes and syncs are [paced](crate::pacing).
@@ -135,11 +137,13 @@ impl FileSystem for OsFileSystem {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         step()?;
+        pacing::wait_for(Operation::Free);
         fs::remove_file(path)
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         step()?;
+        pacing::wait_for(Operation::Sync);
         files::sync_directory(path)
     }
 
@@ -169,22 +173,30 @@ impl File for fs::File {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        pacing::wait_for(Operation::Read(buffer.len() as u64));
         self.read_exact_at(buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         step()?;
-        wait_for_slot();
-        self.write_all_at(bytes, offset)
+        let len_bytes = bytes.len() as u64;
+        pacing::wait_for(Operation::Write(len_bytes));
+        self.write_all_at(bytes, offset)?;
+        if (offset + len_bytes) / UNSYNCED_BYTES_MAX > offset / UNSYNCED_BYTES_MAX {
+            pacing::wait_for(Operation::Sync);
+            self.sync_data()?;
+        }
+        Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
         step()?;
-        wait_for_slot();
+        pacing::wait_for(Operation::Sync);
         self.sync_all()
     }
 
     fn truncate(&self, len_bytes: u64) -> io::Result<()> {
+        pacing::wait_for(Operation::Free);
         self.set_len(len_bytes)
     }
 
@@ -197,12 +209,6 @@ impl File for fs::File {
                 let _ = fadvise(self, 0, None, rustix::fs::Advice::DontNeed);
                 // On some machines readahead issues 8 MiB reads, which would delay WAL writes.
                 let _ = fadvise(self, 0, None, rustix::fs::Advice::Random);
-            }
-            Advice::WriteBack { offset, len_bytes } => {
-                let fd = self.as_raw_fd();
-                let flags = libc::SYNC_FILE_RANGE_WRITE;
-                // SAFETY: the call takes no pointers. If it fails, the sync takes longer.
-                unsafe { libc::sync_file_range(fd, offset as _, len_bytes as _, flags) };
             }
         }
     }

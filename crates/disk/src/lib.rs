@@ -16,7 +16,7 @@
 //! restore          creates it from a backup        convert      converts etcd's in place
 //! verify, dump     check and print the directory of a stopped member
 //! error            errors and their exit codes     file_system  real or simulated files
-//! pacing           spaces the writes to a disk that limits them
+//! pacing           spreads out the operations on a disk, and keeps them below its limit
 //! staging          fills it or exchanges its data, and keeps the old data
 //! upload           carries a restored directory to its member
 //! owner            gives the files of a tool to the directory's owner

@@ -35,7 +35,7 @@ use futures_channel::{mpsc, oneshot};
 use futures_lite::StreamExt as _;
 use futures_lite::future::block_on;
 
-use super::priority::yield_to_cores;
+use super::priority::enter_background;
 use versions::{CHUNK_BYTES, Pass, Versions, complete_checkpoint};
 
 /// Maximum concurrent backups per member.
@@ -88,7 +88,7 @@ impl Backups {
         let mut output = Output { sender };
         let (measured, len_bytes) = oneshot::channel();
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
-            yield_to_cores();
+            enter_background();
             let written = complete_checkpoint(&latest).and_then(|found| match format {
                 Format::Native => write_native(found, measured, &mut output),
                 Format::Etcd => write_etcd(found, &latest, measured, &mut output),

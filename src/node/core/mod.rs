@@ -64,8 +64,8 @@ const SLOW_TURN: Duration = Duration::from_millis(1);
 pub(super) struct Parts<D> {
     pub engine: Engine,
     pub log: CoreLog<D>,
-    /// The log's disk.
-    pub disk: &'static DiskPacer,
+    /// The log's disk, if it has a limit.
+    pub disk: Option<&'static DiskPacer>,
     pub mesh: Mesh<CoreMessage>,
     pub links: Links,
     /// Receives the tokens that other members issue.
@@ -323,7 +323,6 @@ impl<D: Disk> DriveLoop<D> {
     fn carry_out(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
         if self.effects.turn.is_some() {
             self.load.logged();
-            self.writes.before_append(&mut self.parts.log);
         }
         self.parts.log.write_turn(&mut self.effects, now_ms)?;
         self.effects.reads.drain(..).for_each(|(id, read)| self.readers.submit(id, read));

@@ -136,6 +136,11 @@ pub trait Disk {
         0
     }
 
+    /// How much of the segment that is being prepared needs no more zeros. 0 until its job starts.
+    fn filled_bytes(&self) -> u64 {
+        0
+    }
+
     /// Starts a durable write of whole blocks, whose completion carries `token`. If this returns an
     /// error, the write counts as failed.
     fn write(

@@ -259,25 +259,32 @@ impl<D: Disk> Log<D> {
         self.fail_on_error(result)
     }
 
-    /// Pauses (`true`) or resumes the writing of a group that is not full yet, so that records form
-    /// fewer and larger groups. Full groups are still written. After resuming, call [`Log::submit`]
-    /// or [`Log::complete`] to start the write. [`Log::flush`] also ends the pause.
+    /// Pauses (`true`) or resumes the writing of groups, so that records form fewer and larger ones.
+    /// After resuming, call [`Log::submit`] or [`Log::complete`] to start the write. [`Log::flush`]
+    /// also ends the pause.
     pub fn hold_back(&mut self, is_held_back: bool) {
         self.is_held_back = is_held_back;
     }
 
-    /// Pauses (`true`) or resumes the background steps that create and remove segments. A pause is
-    /// overridden if the current segment is over 3/4 full and the next one is not ready. Only this
-    /// call checks that condition, so the caller must repeat the call as the log grows.
+    /// Pauses (`true`) or resumes the background steps that create and remove segments. After
+    /// resuming, call [`Log::complete`] to start the next one.
     pub fn hold_back_jobs(&mut self, holds_back: bool) {
-        let CurrentSegment { header, offset_bytes, .. } = self.current;
-        let is_urgent = self.ready.is_empty() && offset_bytes > header.segment_bytes / 4 * 3;
-        self.disk.hold_back_jobs(holds_back && !is_urgent);
+        self.disk.hold_back_jobs(holds_back);
+    }
+
+    /// Whether the next segment is being created more slowly than the log needs it. It is requested
+    /// when the current one is a quarter full, and should be filled when that is half full.
+    pub fn is_prepare_behind(&self) -> bool {
+        let Some(next) = &self.preparing else { return false };
+        let used_bytes = self.current.offset_bytes + self.queue.waiting_bytes() as u64;
+        let used = used_bytes as f64 / self.current.header.segment_bytes as f64;
+        let filled = self.disk.filled_bytes() as f64 / next.segment_bytes as f64;
+        used > (1.0 + filled) / 4.0
     }
 
     /// Whether a group waits because of [`Log::hold_back`].
     pub fn is_holding_back(&self) -> bool {
-        self.is_held_back && self.queue.groups() == 1
+        self.is_held_back && !self.queue.is_empty()
     }
 
     /// Processes completed writes and starts the next queued group. Returns the latest durable

@@ -13,6 +13,8 @@ pub struct Stats {
     /// Groups whose write has started. The latency of the nth write is the time from this counter
     /// reaching n until `groups_finished` does.
     pub groups_started: u64,
+    /// Bytes of those groups, padding included.
+    pub bytes_started: u64,
     /// Groups that are durable along with all earlier groups.
     pub groups_finished: u64,
     /// Records in finished groups.

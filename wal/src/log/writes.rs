@@ -175,6 +175,7 @@ impl<D: Disk> Log<D> {
         self.stats.groups_started += 1;
         let token = self.stats.groups_started;
         let bytes = buffer.len();
+        self.stats.bytes_started += bytes as u64;
         let offset = self.offset();
         self.in_flight.push_back(GroupWrite {
             token,

@@ -47,7 +47,7 @@ fn small_records_wait_for_a_fuller_group() {
 }
 
 #[test]
-fn a_log_that_is_held_back_writes_only_full_groups() {
+fn a_log_that_is_held_back_writes_nothing() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, &options()).unwrap().log;
     log.hold_back(true);
@@ -64,7 +64,7 @@ fn a_log_that_is_held_back_writes_only_full_groups() {
     log.hold_back(true);
     let long = log.append(0, DATA, &[&vec![1; options().group_bytes_max * 3 / 2]]);
     log.submit().unwrap();
-    assert!(log.is_holding_back() && log.stats().groups_started == 2);
+    assert!(log.is_holding_back() && log.stats().groups_started == 1);
     assert_eq!(log.flush().unwrap(), long);
 }
 

@@ -7,6 +7,7 @@ mod crashes;
 mod direct;
 mod disk;
 mod failures;
+mod filling;
 mod full;
 mod idle;
 mod model;

@@ -171,6 +171,8 @@ fn invalid_values_are_rejected_with_etcds_messages() {
     assert_eq!(invalid(&["--min-shards", "0"]), "--min-shards[0] must be between 1 and 1024");
     let bytes = "--checkpoint-wal-bytes[0] must be between 32768 and 18446744073709551615";
     assert_eq!(invalid(&["--checkpoint-wal-bytes", "0"]), bytes);
+    let iops = "--disk-iops[99] must be between 100 and 10000000";
+    assert_eq!(invalid(&["--disk-iops", "99"]), iops);
     let years = "--self-signed-cert-validity[8000] must be between 0 and 7900";
     assert_eq!(invalid(&["--self-signed-cert-validity", "8000"]), years);
     assert_eq!(invalid(&["--lanes", "257"]), "--lanes[257] must be between 0 and 256");

@@ -90,5 +90,7 @@ pub(super) fn remove_in_steps(
             pace.pause(0);
         }
     }
-    fs.remove(path)
+    fs.remove(path)?;
+    pace.pause(0);
+    Ok(())
 }

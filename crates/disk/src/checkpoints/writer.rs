@@ -13,7 +13,6 @@ use cored_wal::Buffer;
 
 use super::{BuildError, failed_in};
 use crate::file_system::{Access, Advice, File, FileSystem};
-use crate::pacing;
 
 /// Size of one write. Kept small, because a WAL write may have to wait behind it.
 const WRITE_BYTES: usize = 256 << 10;
@@ -58,9 +57,7 @@ impl Throttle {
     /// Call after each unit of work. Sleeps in proportion to its duration, unless throttling is
     /// disabled. `percent` is the build's progress, below 100.
     pub fn pause(&mut self, percent: u8) {
-        if self.hurry.is_overdue() {
-            pacing::hurry_files();
-        } else if !self.hurry.is_on(percent) {
+        if !self.hurry.is_on(percent) {
             thread::sleep(self.began.elapsed() * PAUSE_FACTOR);
         }
         self.began = Instant::now();
@@ -106,11 +103,6 @@ impl ThrottleOverride {
 
     pub(crate) fn is_awaited(&self) -> bool {
         self.0.waiting.load(Relaxed) > 0
-    }
-
-    /// Whether the build should be complete already.
-    fn is_overdue(&self) -> bool {
-        self.is_on(99)
     }
 
     fn is_on(&self, percent: u8) -> bool {

@@ -1,208 +1,211 @@
-//! Spaces a member's writes, so that they stay below a limit of its disk.
+//! Spreads out a member's operations on its disk, and keeps them below `--disk-iops`.
 //!
-//! Many volumes let a period's writes through at full speed, and then stall all of them until the period
-//! ends. A log writes as often as it can, so most records would wait for most of a period. No volume
-//! announces its limit, so `congestion` infers an interval from the latencies of the logs' writes.
+//! A volume that is over its limit stalls all writes, often until a period of 100 ms ends. A log
+//! writes as often as it can, so most records would wait for most of a period. With a limit, each
+//! operation therefore takes a *slot*, and the next one waits until that is over. A log's groups
+//! then become larger.
 //!
-//! All writes to a disk share that interval: each takes a *slot* of that length. Logs wait for their
-//! slot, so that their groups are larger. Files get at most every second slot: checkpoints, and the
-//! creation and removal of segments. A single client never waits, and files wait only while a log is
-//! being written.
+//! The logs have one sequence of slots, and the files another: checkpoints, and the creation and
+//! removal of segments. So a record never waits behind a file. While both are busy, the logs get
+//! two thirds of the rate, and the files one third.
 
-mod congestion;
-
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{LazyLock, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use congestion::{CongestionControl, Interval, Stall};
+use cored_wal::disk::direct::FILL_BYTES;
 
-/// A disk *stalls* if it completes no write for this long, plus four times the latency of the log's
-/// previous write. Shorter delays also come from a busy CPU.
-const STALL_MIN: Duration = Duration::from_millis(20);
+/// The share of the limit that slots use. The rest is for `CREDIT`, for the file system's own
+/// writes, and for the values that requests read.
+const USED_PERCENT: u64 = 80;
 
-/// A file also waits this long after its slots, because its writes are large, and a volume limits
-/// its bandwidth too.
-const FILE_PAUSE: Duration = Duration::from_micros(1500);
+/// Slots that were not used for this long can still be taken. A few writes in a row then do not
+/// wait, and a late timer loses nothing.
+const CREDIT: Duration = Duration::from_millis(10);
 
-/// For this long, a log's write makes files wait, and a client that waits for them makes them hurry.
-const ACTIVITY_TIMEOUT: Duration = Duration::from_millis(200);
+/// Volumes count a large read or write as several operations. Amazon's have this size.
+const OPERATION_BYTES: u64 = 256 << 10;
 
-/// A log has a single client if no record has queued behind any of this many writes.
-const LONE_WRITES: u32 = 16;
+/// Volumes limit the bandwidth too: Amazon's gp3 to 125 MiB/s at 3,000 operations, and its fastest
+/// ones to 16 KiB for each. Files use the higher of these two rates, which leave the logs room.
+const FILE_BYTES_PER_S: u64 = 80 << 20;
+const FILE_BYTES_PER_OPERATION: u64 = 8 << 10;
 
-/// The disk of the data directory, and that of the logs if it is another one.
-static DATA_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
-static LOG_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
+/// The time between the steps that create or remove a segment, with or without a limit. A log's
+/// write then has at most one step ahead of it.
+const JOB_PAUSE: Duration = Duration::from_millis(10);
 
-/// Lets files write at full speed for a moment, because clients wait for the checkpoint.
-pub(crate) fn hurry_files() {
-    DATA_DISK.hurry(Instant::now());
+/// Set if there is a limit.
+static DISKS: OnceLock<Disks> = OnceLock::new();
+
+struct Disks {
+    data: DiskPacer,
+    /// Only used if the logs are on another disk.
+    logs: DiskPacer,
 }
 
-/// Blocks until a file may be written to the data directory's disk.
-pub(crate) fn wait_for_slot() {
-    let now = Instant::now();
-    if let Some(slot) = DATA_DISK.reserve_file(now) {
-        thread::sleep(slot - now);
+thread_local! {
+    static PACES_READS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Limits each of this process's disks to `iops` operations per second. Call it once, before any
+/// log is opened.
+pub fn set_limit(iops: Option<u64>) {
+    if let Some(iops) = iops {
+        let new = || DiskPacer::new(iops, Instant::now());
+        assert!(DISKS.set(Disks { data: new(), logs: new() }).is_ok(), "the limit is set once");
     }
 }
 
-/// The pace of one disk, shared by all threads. Times are in nanoseconds since `epoch`.
-#[derive(Debug)]
-pub struct DiskPacer {
-    epoch: Instant,
-    /// The fields of the latest [`Interval`]. A mix of two misplaces one write at most.
-    interval_ns: AtomicU64,
-    congested_ns: AtomicU64,
-    lifetime_ns: AtomicU64,
-    /// The next free slot, and the next one that a file may take.
-    slot_ns: AtomicU64,
-    file_slot_ns: AtomicU64,
-    /// Until when files do not wait.
-    hurried_ns: AtomicU64,
-    /// When a log's write has last completed.
-    completed_ns: AtomicU64,
-    writes: AtomicU64,
-    /// Nobody waits for this lock: whoever holds it is reporting a stall.
-    control: Mutex<CongestionControl>,
+/// Makes the calling thread's reads take slots. By default only writes do, because requests and
+/// startup wait for reads.
+pub fn pace_reads_of_this_thread() {
+    PACES_READS.set(true);
 }
 
-/// What a write costs on a congested disk.
-struct Pace {
-    slot: Duration,
-    file_pause: Duration,
+/// Blocks until a file on the data directory's disk may have this operation.
+pub(crate) fn wait_for(operation: Operation) {
+    let Some(disks) = DISKS.get() else { return };
+    if matches!(operation, Operation::Read(_)) && !PACES_READS.get() {
+        return;
+    }
+    let now = Instant::now();
+    thread::sleep(disks.data.take_for_file(operation, now).start - now);
+}
+
+/// What takes a slot. Sizes are in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Operation {
+    Read(u64),
+    Write(u64),
+    /// A write and a flush.
+    DurableWrite(u64),
+    /// A flush, and the writes of the metadata and its journal.
+    Sync,
+    /// Truncates or removes a file.
+    Free,
+}
+
+impl Operation {
+    fn bytes(self) -> u64 {
+        match self {
+            Operation::Read(bytes) | Operation::Write(bytes) | Operation::DurableWrite(bytes) => {
+                bytes
+            }
+            Operation::Sync | Operation::Free => 0,
+        }
+    }
+
+    /// How many operations a volume counts for it.
+    fn count(self) -> u64 {
+        let without_data = match self {
+            Operation::Read(_) | Operation::Write(_) => 0,
+            Operation::DurableWrite(_) | Operation::Free => 1,
+            Operation::Sync => 3,
+        };
+        self.bytes().div_ceil(OPERATION_BYTES) + without_data
+    }
+}
+
+/// The slots of one disk, shared by all threads.
+#[derive(Debug)]
+pub struct DiskPacer {
+    /// The slot of one of the volume's operations.
+    slot_ns: u64,
+    file_bytes_per_s: u64,
+    /// The ends of the latest slots, in nanoseconds since `epoch`.
+    logs_ns: AtomicU64,
+    files_ns: AtomicU64,
+    epoch: Instant,
+}
+
+struct Slot {
+    start: Instant,
+    end: Instant,
 }
 
 impl DiskPacer {
-    fn new(epoch: Instant) -> DiskPacer {
+    fn new(iops: u64, now: Instant) -> DiskPacer {
         DiskPacer {
-            epoch,
-            interval_ns: AtomicU64::new(0),
-            congested_ns: AtomicU64::new(0),
-            lifetime_ns: AtomicU64::new(0),
-            slot_ns: AtomicU64::new(0),
-            file_slot_ns: AtomicU64::new(0),
-            hurried_ns: AtomicU64::new(0),
-            completed_ns: AtomicU64::new(0),
-            writes: AtomicU64::new(0),
-            control: Mutex::default(),
+            slot_ns: (1_000_000_000 * 100 / USED_PERCENT).div_ceil(iops),
+            file_bytes_per_s: FILE_BYTES_PER_S.max(iops * FILE_BYTES_PER_OPERATION),
+            logs_ns: AtomicU64::new(0),
+            files_ns: AtomicU64::new(0),
+            epoch: now,
         }
     }
 
-    /// The pacer of the disk that has `wal_dir`.
-    pub fn of_logs(data_dir: &Path, wal_dir: &Path) -> &'static DiskPacer {
+    /// The pacer of the disk that has `wal_dir`, or `None` without a limit.
+    pub fn of_logs(data_dir: &Path, wal_dir: &Path) -> Option<&'static DiskPacer> {
+        let disks = DISKS.get()?;
         let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-        if device(data_dir) == device(wal_dir) { &DATA_DISK } else { &LOG_DISK }
+        Some(if device(data_dir) == device(wal_dir) { &disks.data } else { &disks.logs })
     }
 
-    fn ns_at(&self, at: Instant) -> u64 {
-        (at - self.epoch).as_nanos() as u64
-    }
-
-    fn time_at(&self, ns: &AtomicU64) -> Instant {
-        self.epoch + Duration::from_nanos(ns.load(Relaxed))
-    }
-
-    fn hurry(&self, now: Instant) {
-        self.hurried_ns.store(self.ns_at(now + ACTIVITY_TIMEOUT), Relaxed);
-    }
-
-    /// `None` if writes need not wait.
-    fn pace(&self, now: Instant) -> Option<Pace> {
-        let length = Duration::from_nanos(self.interval_ns.load(Relaxed));
-        if length.is_zero() {
-            return None;
+    fn take_for_log(&self, bytes: u64, now: Instant) -> Slot {
+        let mut length_ns = Operation::DurableWrite(bytes).count() * self.slot_ns;
+        if self.is_busy(&self.files_ns, now) {
+            length_ns = length_ns * 3 / 2;
         }
-        let began = self.time_at(&self.congested_ns);
-        let lifetime = Duration::from_nanos(self.lifetime_ns.load(Relaxed));
-        let share = Interval { length, began, lifetime }.remaining_share(now);
-        if share == 0.0 {
-            return None;
+        self.take(&self.logs_ns, length_ns, now)
+    }
+
+    fn take_for_file(&self, operation: Operation, now: Instant) -> Slot {
+        let mut length_ns = operation.count() * self.slot_ns;
+        if self.is_busy(&self.logs_ns, now) {
+            length_ns *= 3;
         }
-        Some(Pace { slot: length.mul_f64(share), file_pause: FILE_PAUSE.mul_f64(share) })
+        let transfer_ns = operation.bytes() * 1_000_000_000 / self.file_bytes_per_s;
+        self.take(&self.files_ns, length_ns.max(transfer_ns), now)
     }
 
-    /// Takes a slot, from now or from `free_ns`. Returns its start.
-    fn take(&self, free_ns: &AtomicU64, length: Duration, now: Instant) -> Instant {
-        let now_ns = self.ns_at(now);
-        let extend = |ns: u64| Some(ns.max(now_ns) + length.as_nanos() as u64);
-        let before_ns = free_ns.fetch_update(Relaxed, Relaxed, extend).expect("it always updates");
-        self.epoch + Duration::from_nanos(before_ns.max(now_ns))
+    /// The earliest start of a slot that is taken now.
+    fn earliest_ns(&self, now: Instant) -> u64 {
+        (now - self.epoch).saturating_sub(CREDIT).as_nanos() as u64
     }
 
-    /// Accounts for a write to a file. Returns when it may start, or `None` if it need not wait.
-    fn reserve_file(&self, now: Instant) -> Option<Instant> {
-        self.writes.fetch_add(1, Relaxed);
-        let pace = self.pace(now)?;
-        let has_active_log = now < self.time_at(&self.completed_ns) + ACTIVITY_TIMEOUT;
-        if !has_active_log || now < self.time_at(&self.hurried_ns) {
-            return None;
-        }
-        self.take(&self.slot_ns, pace.slot, now);
-        Some(self.take(&self.file_slot_ns, 2 * pace.slot + pace.file_pause, now))
+    fn is_busy(&self, sequence: &AtomicU64, now: Instant) -> bool {
+        sequence.load(Relaxed) > self.earliest_ns(now)
     }
 
-    /// Accounts for a log's write that has just started. Returns when its next one may, or `None`
-    /// if that need not wait.
-    fn reserve_log(&self, now: Instant) -> Option<Instant> {
-        let pace = self.pace(now)?;
-        Some(self.take(&self.slot_ns, pace.slot, now) + pace.slot)
-    }
-
-    /// Records a log's write that has just completed. `previous` is the latency of the one before.
-    fn observe(&self, latency: Duration, previous: Duration, now: Instant) {
-        let now_ns = self.ns_at(now);
-        let writes = self.writes.fetch_add(1, Relaxed);
-        // A stall counts once, however many logs it delays.
-        let silent_ns = now_ns.saturating_sub(self.completed_ns.fetch_max(now_ns, Relaxed));
-        let length = latency.min(Duration::from_nanos(silent_ns));
-        if length >= STALL_MIN + 4 * previous {
-            self.report(Stall { length, ended: now, writes });
-        }
-    }
-
-    #[cold]
-    fn report(&self, stall: Stall) {
-        let Ok(mut control) = self.control.try_lock() else { return };
-        if let Some(Interval { length, began, lifetime }) = control.observe(stall) {
-            self.congested_ns.store(self.ns_at(began), Relaxed);
-            self.lifetime_ns.store(lifetime.as_nanos() as u64, Relaxed);
-            self.interval_ns.store(length.as_nanos() as u64, Relaxed);
-            tracing::debug!(interval = ?length, ?lifetime, "the disk is congested");
-        }
+    /// Takes the next slot of a sequence. It may have started or even ended already.
+    fn take(&self, sequence: &AtomicU64, length_ns: u64, now: Instant) -> Slot {
+        let earliest_ns = self.earliest_ns(now);
+        let extend = |end_ns: u64| Some(end_ns.max(earliest_ns) + length_ns);
+        let before_ns = sequence.fetch_update(Relaxed, Relaxed, extend).expect("it always updates");
+        let start = self.epoch + Duration::from_nanos(before_ns.max(earliest_ns));
+        Slot { start, end: start + Duration::from_nanos(length_ns) }
     }
 }
 
-/// Says when one log's next write may start, and times its writes.
+/// Says when one log's next write and next step of a job may start, and times its writes. A core
+/// cannot block, so an operation takes its slot once it has started, and the next waits for its end.
 #[derive(Debug)]
 pub struct LogPacer<'a> {
-    disk: &'a DiskPacer,
+    /// `None` without a limit.
+    disk: Option<&'a DiskPacer>,
     /// When the writes in flight started.
     in_flight: VecDeque<Instant>,
-    /// Of the latest write that has completed.
-    latency: Duration,
-    /// Set until the log may write again.
-    next_write: Option<Instant>,
-    /// Likewise for the next step that creates or removes a segment.
-    next_job_step: Option<Instant>,
-    /// The writes since a record has last queued behind one.
-    lone_writes: u32,
+    /// Each is set until it has passed: the end of the latest write's slot, that of the latest
+    /// step's, and the end of the pause after that step.
+    write_slot_end: Option<Instant>,
+    step_slot_end: Option<Instant>,
+    pause_end: Option<Instant>,
 }
 
 impl<'a> LogPacer<'a> {
-    pub fn new(disk: &'a DiskPacer) -> LogPacer<'a> {
+    pub fn new(disk: Option<&'a DiskPacer>) -> LogPacer<'a> {
         LogPacer {
             disk,
             in_flight: VecDeque::new(),
-            latency: Duration::ZERO,
-            next_write: None,
-            next_job_step: None,
-            lone_writes: LONE_WRITES,
+            write_slot_end: None,
+            step_slot_end: None,
+            pause_end: None,
         }
     }
 
@@ -210,63 +213,55 @@ impl<'a> LogPacer<'a> {
     /// be called.
     #[inline]
     pub fn is_idle(&self) -> bool {
-        self.next_write.is_none() && self.next_job_step.is_none()
+        !self.holds_back() && !self.holds_back_jobs(false)
     }
 
     /// Call at the start of each turn of the core.
     pub fn advance(&mut self, now: Instant) {
-        if self.next_write.is_some_and(|next| now >= next) {
-            self.next_write = None;
-        }
-        if self.next_job_step.is_some_and(|next| now >= next) {
-            self.next_job_step = None;
+        for end in [&mut self.write_slot_end, &mut self.step_slot_end, &mut self.pause_end] {
+            end.take_if(|end| now >= *end);
         }
     }
 
-    /// Whether the log should start no write, unless it has a full one.
+    /// Whether the log must start no write.
     #[inline]
     pub fn holds_back(&self) -> bool {
-        self.next_write.is_some() && self.lone_writes < LONE_WRITES
+        self.write_slot_end.is_some()
     }
 
-    pub fn holds_back_jobs(&self) -> bool {
-        self.next_job_step.is_some()
+    /// Whether the log must start no step of a job. A segment that `is_behind` needs no pauses.
+    #[inline]
+    pub fn holds_back_jobs(&self, is_behind: bool) -> bool {
+        self.step_slot_end.is_some() || self.pause_end.is_some() && !is_behind
     }
 
     /// When the core must take a turn. `has_records` says that some wait for a write.
     pub fn turn_due(&self, has_records: bool) -> Option<Instant> {
-        let write_due = if has_records && self.holds_back() { self.next_write } else { None };
-        [write_due, self.next_job_step].into_iter().flatten().min()
+        let write_due = if has_records { self.write_slot_end } else { None };
+        [write_due, self.step_slot_end, self.pause_end].into_iter().flatten().min()
     }
 
-    /// Notes that a record was appended while earlier ones were not durable yet.
-    pub fn record_queued(&mut self) {
-        self.lone_writes = 0;
-    }
-
-    pub fn write_started(&mut self, now: Instant) {
+    pub fn write_started(&mut self, bytes: u64, now: Instant) {
         self.in_flight.push_back(now);
-        self.lone_writes = self.lone_writes.saturating_add(1);
-        // A write that was not held back must not delay later ones, or other work.
-        if self.next_write.is_none() {
-            self.next_write = self.disk.reserve_log(now);
+        if let Some(disk) = self.disk {
+            self.write_slot_end = Some(disk.take_for_log(bytes, now).end);
+            self.write_slot_end.take_if(|end| now >= *end);
         }
     }
 
-    /// Each step counts as a full write, because most of them fill a new segment with zeros.
+    /// Each step counts as the largest one, which writes zeros and flushes them.
     pub fn job_step_started(&mut self, now: Instant) {
-        if self.next_job_step.is_none() {
-            // Even if that is now, one step must not start the next before it has been accounted for.
-            self.next_job_step = self.disk.reserve_file(now);
+        self.pause_end = Some(now + JOB_PAUSE);
+        if let Some(disk) = self.disk {
+            // Even if the slot is over, the next step waits for a turn, which accounts for it.
+            let operation = Operation::DurableWrite(FILL_BYTES as u64);
+            self.step_slot_end = Some(disk.take_for_file(operation, now).end);
         }
     }
 
     /// Returns how long the oldest write has taken.
     pub fn write_finished(&mut self, now: Instant) -> Option<Duration> {
-        let latency = now - self.in_flight.pop_front()?;
-        self.disk.observe(latency, self.latency, now);
-        self.latency = latency;
-        Some(latency)
+        self.in_flight.pop_front().map(|started| now - started)
     }
 }
 

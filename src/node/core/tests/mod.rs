@@ -164,7 +164,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 let stops = Arc::clone(&shutdown);
                 let serves = serves(usize::from(core), client, &queue, Arc::clone(&shutdown));
                 let driven = drive(Parts {
-                    disk: DiskPacer::of_logs(Path::new("."), Path::new(".")),
+                    disk: None,
                     background: None,
                     memory: None,
                     reserve: LogReserve::new(reserve, Box::new(|| ())),

@@ -32,7 +32,11 @@ use crate::disk::{check_write_len, is_full, is_temporary};
 
 /// The size of each zero-filling write. It is small, because the log's own writes may have to wait
 /// for it in the device's queue.
-pub(super) const FILL_BYTES: usize = 256 << 10;
+pub const FILL_BYTES: usize = 256 << 10;
+
+/// The zeros are flushed whenever this many have been written. Otherwise they would collect in the
+/// device's cache while the log is idle, and its next write would have to flush them all.
+const UNFLUSHED_BYTES_MAX: u64 = 1 << 20;
 
 /// Bytes freed per release step. Freeing this much keeps the disk busy for about 0.4 ms.
 const RELEASE_BYTES: u64 = 1 << 20;
@@ -216,10 +220,11 @@ impl RunningJob {
         Operation::Allocate { file: self.fd(), mode, offset_bytes, bytes }
     }
 
-    /// A write that is not durable by itself. The `Sync` step later covers the whole file.
+    /// Most of these writes are not durable by themselves. The `Sync` step covers the whole file.
     fn write(&self, offset_bytes: u64, from: &Buffer, bytes: u32) -> Operation {
         let start = from.as_ptr();
-        Operation::Write { file: self.fd(), offset_bytes, start, bytes, durable: false }
+        let durable = (offset_bytes + u64::from(bytes)).is_multiple_of(UNFLUSHED_BYTES_MAX);
+        Operation::Write { file: self.fd(), offset_bytes, start, bytes, durable }
     }
 
     /// Consumes the current step's result and moves to the next step. Returns `false` when the job
@@ -300,6 +305,15 @@ impl RunningJob {
         self.kind == Kind::Prepare
     }
 
+    /// See [`Disk::filled_bytes`](crate::Disk::filled_bytes).
+    pub(super) fn filled_bytes(&self) -> u64 {
+        match (self.kind, self.step) {
+            (Kind::KeepAsSpare | Kind::Remove, _) | (_, Step::Open | Step::Allocate) => 0,
+            (Kind::Prepare, Step::Fill { at }) => at,
+            (Kind::Prepare, _) => self.bytes,
+        }
+    }
+
     /// Returns a job that retries this creation from the start. That is safe after a temporary
     /// error, which leaves no file behind.
     pub(super) fn restart(self) -> Job {
@@ -368,6 +382,23 @@ fn owned(name: &CStr) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn zeros_do_not_collect_in_the_cache_of_the_device() {
+        let header = Buffer::zeroed(BLOCK_BYTES);
+        let mut job = RunningJob::prepare(2, 3 << 20, header, None, "new", "wal");
+        job.file = Some(tempfile::tempfile().expect("a file").into());
+        job.step = Step::Fill { at: 0 };
+        let mut flushed_at = Vec::new();
+        while job.filled_bytes() < job.bytes {
+            let Operation::Write { bytes, durable, .. } = job.operation(0) else { panic!() };
+            assert!(job.advance(Ok(bytes as usize)).expect("it has succeeded"));
+            if durable {
+                flushed_at.push(job.filled_bytes());
+            }
+        }
+        assert_eq!(flushed_at, [1 << 20, 2 << 20, 3 << 20]);
+    }
 
     #[test]
     fn running_out_of_descriptors_does_not_stop_later_jobs() {

@@ -2,9 +2,9 @@
 //! file system supports it.
 //!
 //! The log's own writes (*group writes*) use `RWF_DSYNC`, so a completed write is durable.
-//! Zero-filling a new segment does not, since one final fsync is enough. Background *jobs* create
-//! and remove files, or keep them for reuse as *spares* (see `job.rs`). Jobs run one at a time,
-//! concurrently with group writes. Freeing a removed file's blocks is *deferred* behind other jobs.
+//! Background *jobs* create and remove files, or keep them for reuse as *spares* (see `job.rs`).
+//! Jobs run one at a time, concurrently with group writes. Freeing a removed file's blocks is
+//! *deferred* behind other jobs.
 //!
 //! **A killed process may still write.** Its last requests can reach the device after the next
 //! process has read the log. Each segment is therefore locked through the same open file
@@ -32,10 +32,11 @@ mod spares;
 mod threads;
 
 pub use directory::{Directory, FileLock};
+pub use job::FILL_BYTES;
 pub use ring::Rings;
 
 use job::{Job, Outcome, RunningJob, Spare};
-use operation::{Backend, Operation, eventfd};
+use operation::{Backend, Operation, eventfd, is_cancelled};
 use spares::Spares;
 use threads::Threads;
 
@@ -92,7 +93,7 @@ pub struct DirectDisk {
     /// Removed files whose blocks are freed when no other job is queued.
     deferred: VecDeque<RunningJob>,
     /// Set while no spares are kept, as on a full disk, and when the log closes. Jobs then free a
-    /// file's blocks in one step, and ignore `holds_back_jobs`.
+    /// file's blocks in one step, and removals ignore `holds_back_jobs`.
     releases_now: bool,
     /// Set when creating a segment failed for lack of space or descriptors. The deferred files hold
     /// both, so they are freed and closed immediately, and then the creation is retried.
@@ -258,12 +259,12 @@ impl DirectDisk {
     }
 
     fn start_step(&mut self) -> io::Result<()> {
-        self.is_step_due = self.holds_back_jobs && !self.releases_now;
+        let running = self.running.as_ref().expect("a job is running");
+        self.is_step_due = self.holds_back_jobs && (running.is_prepare() || !self.releases_now);
         if self.is_step_due {
             return Ok(());
         }
         self.job_steps += 1;
-        let running = self.running.as_ref().expect("a job is running");
         let operation = running.operation(self.directory.fd());
         // SAFETY: the operation points into `running`, which is kept until the completion is
         // received. `drop` waits for operations in flight.
@@ -527,6 +528,10 @@ impl Disk for DirectDisk {
         self.job_steps
     }
 
+    fn filled_bytes(&self) -> u64 {
+        self.running.as_ref().map_or(0, RunningJob::filled_bytes)
+    }
+
     fn write(
         &mut self,
         token: u64,
@@ -611,12 +616,6 @@ impl std::fmt::Debug for DirectDisk {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(out, "log {} in {}", self.log, self.directory.path().display())
     }
-}
-
-/// Whether a request was cancelled or interrupted, and must be resubmitted. The kernel cancels a
-/// request when the thread that submitted it exits.
-fn is_cancelled(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::ECANCELED | libc::EINTR))
 }
 
 /// Aborts the process when waiting for reads has failed. The kernel may still write into the

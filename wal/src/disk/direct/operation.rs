@@ -86,6 +86,12 @@ pub(super) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS))
 }
 
+/// Whether a request was cancelled or interrupted, and must be resubmitted. The kernel cancels a
+/// request when the thread that submitted it exits.
+pub(super) fn is_cancelled(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ECANCELED | libc::EINTR))
+}
+
 /// Creates an eventfd in blocking mode, so that a caller that reads it through its own io_uring
 /// waits for a signal instead of getting `EAGAIN`.
 pub(super) fn eventfd() -> io::Result<OwnedFd> {

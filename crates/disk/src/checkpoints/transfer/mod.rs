@@ -400,7 +400,6 @@ impl<'a> Download<'a> {
             from.read_exact(&mut self.chunk).map_err(failed_in(self.path))?;
             crc = crc32c::crc32c_append(crc, &self.chunk[..own]);
             self.file.write_at(&self.chunk, offset).map_err(failed_in(self.path))?;
-            self.file.advise(Advice::WriteBack { offset, len_bytes: self.chunk.len() });
             self.len_bytes = offset + self.chunk.len() as u64;
             left -= own;
         }

@@ -15,6 +15,7 @@ use super::{CHECKPOINT_FOLLOWS, NO_CHECKPOINT, Purpose, Request};
 use crate::checkpoints::latest::LatestCheckpoint;
 use crate::checkpoints::writer::WaiterGuard;
 use crate::checkpoints::{Checkpoints, PartStream, StoredCheckpoint, ThrottleOverride};
+use crate::pacing;
 
 /// How long a peer's request waits for a new checkpoint before the peer has to retry.
 pub const BUILD_TIMEOUT_MS: u64 = 10_000;
@@ -47,6 +48,7 @@ impl CheckpointSender {
         clock: Clock,
         wake_cores: impl Fn(),
     ) -> io::Result<()> {
+        pacing::pace_reads_of_this_thread();
         let mut upload = self.upload(Request::read(peer)?, release, clock.now_ms());
         loop {
             let builds = self.latest.builds();
