@@ -202,7 +202,7 @@ kinds! {
     }
     DiskSlow "disk_slow" Warning {
         set: "the disk is slow", cleared: "the disk is no longer slow",
-        next: "Find out what else uses the disk, or move the WAL to another one with `--wal-dir`.",
+        next: "If the volume limits its operations, set or lower `--disk-iops`. Otherwise find out what else uses the disk, or move the WAL with `--wal-dir`.",
         page: "disk.md#slow-and-stalled-disks"
     }
     DiskNearlyFull "disk_nearly_full" Warning {

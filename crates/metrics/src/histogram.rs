@@ -74,6 +74,12 @@ impl Histogram {
         self.counts.iter().map(|count| count.load(Relaxed)).sum()
     }
 
+    /// The number of durations above `bound`, which must be the bound of a bucket.
+    pub fn count_above(&self, bound: Duration) -> u64 {
+        let at = self.bounds.binary_search(&(bound.as_nanos() as u64)).expect("a bucket's bound");
+        self.counts[at + 1..].iter().map(|count| count.load(Relaxed)).sum()
+    }
+
     /// The sum of all durations.
     pub fn total(&self) -> Duration {
         Duration::from_nanos(self.sum_ns.load(Relaxed))

@@ -18,6 +18,11 @@ const STALLED_LOOKS: u32 = 10;
 const SLOW_WRITE: Duration = Duration::from_millis(25);
 const SLOW_TOTAL: Duration = Duration::from_secs(2);
 
+/// A volume that is over its limit lets most writes through, and holds a few until its next period.
+/// The disk is therefore also slow if half of the last `RECENT_LOOKS` have found a write this long.
+const LONG_WRITE: Duration = Duration::from_millis(32);
+const RECENT_LOOKS: u32 = 20;
+
 /// Without writes, nothing says any more that the disk is slow.
 const IDLE_LOOKS: u32 = 20;
 
@@ -40,6 +45,10 @@ struct Writes {
     latency: Duration,
     /// The time of all writes since an interval had quick ones.
     slow_total: Duration,
+    /// The number of long writes at the last look.
+    long_count: u64,
+    /// A bit for each recent look, which is set if it found a new long write.
+    long_looks: u32,
 }
 
 impl CoresWatch {
@@ -74,8 +83,13 @@ impl CoresWatch {
                 found.push(Finding::about(Kind::CoreStalled, core.to_string(), cause));
             }
         }
+        let stalls_repeatedly = self.writes.stall_repeatedly(&self.cores);
         if let Some(latency) = self.writes.slow_latency(&self.cores) {
             let cause = format!("{own}'s disk takes {} ms per write", latency.as_millis());
+            found.push(Finding::new(Kind::DiskSlow, cause));
+        } else if stalls_repeatedly {
+            let cause =
+                format!("{own}'s disk stalls repeatedly, and may need a limit in --disk-iops");
             found.push(Finding::new(Kind::DiskSlow, cause));
         }
         found
@@ -83,6 +97,13 @@ impl CoresWatch {
 }
 
 impl Writes {
+    fn stall_repeatedly(&mut self, cores: &[Arc<CoreMetrics>]) -> bool {
+        let count = cores.iter().map(|core| core.durations.wal_fsync.count_above(LONG_WRITE)).sum();
+        let has_new = count > std::mem::replace(&mut self.long_count, count);
+        self.long_looks = (self.long_looks << 1 | u32::from(has_new)) % (1 << RECENT_LOOKS);
+        self.long_looks.count_ones() >= RECENT_LOOKS / 2
+    }
+
     /// Returns the current latency, if the disk is slow.
     fn slow_latency(&mut self, cores: &[Arc<CoreMetrics>]) -> Option<Duration> {
         let histograms = || cores.iter().map(|core| &core.durations.wal_fsync);
@@ -130,6 +151,23 @@ mod tests {
         assert_eq!(kinds(&mut watch, 7000), [Kind::CoreStalled]);
         core.turns.add(1);
         assert_eq!(kinds(&mut watch, 7000), []);
+    }
+
+    #[test]
+    fn repeated_stalls_among_quick_writes_name_the_flag_until_they_stop() {
+        let (core, mut watch) = watch();
+        let mut write = |longest_ms| {
+            core.turns.add(1);
+            (0..100).for_each(|_| core.durations.wal_fsync.observe(Duration::from_millis(1)));
+            core.durations.wal_fsync.observe(Duration::from_millis(longest_ms));
+            watch.look(0).pop().map(|finding| finding.cause)
+        };
+        for look in 0..100 {
+            assert_eq!(write(if look % 4 == 0 { 80 } else { 30 }), None, "they are too rare");
+        }
+        let cause = (0..RECENT_LOOKS / 2).find_map(|_| write(80));
+        assert!(cause.is_some_and(|cause| cause.contains("--disk-iops")));
+        assert!((0..RECENT_LOOKS).any(|_| write(1).is_none()));
     }
 
     #[test]
