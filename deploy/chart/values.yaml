@@ -30,6 +30,9 @@ storage:
   size: 20Gi
   # Empty for the default class. The WAL needs a fast disk: below 10 ms for a durable write.
   class: ""
+  # The operations per second that a volume allows (--disk-iops), or 0 for no limit. A member stays below it, because a
+  # volume stalls the writes beyond it. Raise it for a faster volume.
+  iops: 3000
 
 # Without it, cored uses as many cores as the pod's CPU limit allows, or else all CPUs of the node.
 cores: 2
