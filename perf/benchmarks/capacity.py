@@ -6,8 +6,9 @@ compaction. The search doubles or halves the nodes, and then bisects. cored fina
 
 A run stops early once so many writes were slow that it cannot meet its p99.
 
-Each member has a volume of its own, which is limited once the objects have been written. Needs root. The report is
-rewritten after each run. With Kubernetes' interval, a search takes about two hours, and there are eight.
+Each member has a volume of its own, which is limited once the objects have been written. cored gets the limit in
+`--disk-iops`. Needs root. The report is rewritten after each run.
+With Kubernetes' interval, a search takes about two hours, and there are eight.
 """
 
 import collections
@@ -107,7 +108,9 @@ def measure(server, binary, setup, nodes, options):
     with contextlib.ExitStack() as stack:
         volumes = [stack.enter_context(create_volume(setup.limit, f"{server}-{member}.data")) for member in range(setup.members)]
         wrappers = [volume.wrapper for volume in volumes]
-        servers = stack.enter_context(Servers(server, binary, setup.members, options.loadgen, wrappers, quota_backend_bytes=64 << 30))
+        stated = {"disk_iops": setup.iops} if server == "cored" else {}
+        servers = Servers(server, binary, setup.members, options.loadgen, wrappers, quota_backend_bytes=64 << 30, **stated)
+        stack.enter_context(servers)
         output = stack.enter_context(open("result", "w"))
         loadgen = subprocess.Popen(servers.load_command(None, flags) + ["--patience=10s"], stdout=output)
         stack.callback(loadgen.wait)
