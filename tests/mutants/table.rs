@@ -184,8 +184,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a shard serves keys that are still being moved to it",
         rule: "R10",
         file: "crates/engine/src/engine/core/lane.rs",
-        replace: "ranges.into_iter().any(|range| range.overlaps(&moved.range))",
-        with: "ranges.into_iter().any(|range| range.overlaps(&moved.range) && false)",
+        replace: "ranges.into_iter().any(|range| range.overlaps(arriving))",
+        with: "ranges.into_iter().any(|range| range.overlaps(arriving) && false)",
     },
     Mutant {
         name: "a shard does not check that it owns the keys",
