@@ -34,8 +34,8 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
         "crate::",
         // `fields`, `variants` and `written_as` are `redo`'s macros, which Rust exports at the
         // root.
-        "probe pool types limits work format_version fields variants written_as tenants standby redo cluster \
-         auth lease mvcc txn watch message_fields",
+        "probe pool types moved limits work format_version fields variants written_as tenants standby redo \
+         cluster auth mvcc lease txn watch message_fields",
     ),
     (
         "crates/api/src/",

@@ -13,7 +13,7 @@ use crate::types::{KeyRange, Revision};
 /// Yields each key in a range once, in order, across all layers.
 pub(super) struct LayerMerge<'a> {
     active: LayerCursor<'a>,
-    /// Newest first.
+    /// Latest first.
     sealed: Vec<SealedCursor<'a>>,
     checkpoint: OwnedKeys<'a>,
     /// The length of the in-memory key that the last `next` compared with the checkpoint's

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! layer        location                    a key's versions
-//! active       in memory, takes writes     the newest           ┐
+//! active       in memory, takes writes     the latest           ┐
 //! sealed       in memory, immutable        older ones           ├─ read top down
 //! checkpoint   on disk, immutable          the oldest           ┘
 //! ```

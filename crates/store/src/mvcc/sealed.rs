@@ -112,7 +112,7 @@ impl Store {
         own.map(|sealed| &*sealed.layer).chain([&self.active])
     }
 
-    /// The entries of `key` in the sealed layers, newest first.
+    /// The entries of `key` in the sealed layers, latest first.
     pub(super) fn sealed_entries(&self, key: &[u8]) -> impl Iterator<Item = &KeyEntry> {
         let is_readable = !self.sealed.is_empty() && self.checkpoint.owns(key);
         let sealed = if is_readable { &self.sealed[..] } else { &[] };
