@@ -142,7 +142,7 @@ fn expect_wait(cluster: &Cluster, at: usize, method: &str, cause: &str, request:
         requests.any(|it| it["method"] == method && it["waited_for"] == cause)
             && count() > Some(before)
     });
-    let parts = [format!("\"waited for\":\"{cause}\""), format!("KV/{method}")];
+    let parts = [format!("\"waited for\":\"{cause}\""), format!("/{method}\"")];
     wait_until("the log names the wait", || {
         cluster.log(at).lines().any(|line| parts.iter().all(|part| line.contains(part)))
     });
@@ -159,7 +159,11 @@ fn a_slow_request_says_what_it_waited_for() {
     let disk = restart_with_failing_disk(&mut cluster, 1);
     let key = json!({ "key": b64("key") });
     let call = |at, method: &str| {
-        cluster.call(at, &format!("/v3/kv/{}", method.to_lowercase()), &key);
+        if method == "RoleList" {
+            cluster.call(at, "/v3/auth/role/list", &json!({}));
+        } else {
+            cluster.call(at, &format!("/v3/kv/{}", method.to_lowercase()), &key);
+        }
     };
     let call_without = |at, method: &str, others: &[usize]| {
         let signal = |it| others.iter().for_each(|at| cluster.members[*at].process.signal(it));
@@ -174,6 +178,8 @@ fn a_slow_request_says_what_it_waited_for() {
         expect_wait(&cluster, 1, method, "quorum", || call_without(1, method, &[0, 2]));
         expect_wait(&cluster, 2, method, "quorum", || call_without(2, method, &[1]));
     }
+    // This one waits in its admission, which confirms the root role.
+    expect_wait(&cluster, 1, "RoleList", "quorum", || call_without(1, "RoleList", &[0, 2]));
     disk.set(Health::Slow);
     expect_wait(&cluster, 0, "Put", "disk", || call(0, "Put"));
     expect_wait(&cluster, 0, "Range", "disk", || {

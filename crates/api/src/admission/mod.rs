@@ -14,8 +14,10 @@ pub(crate) mod unary;
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Instant;
 
 use bytes::Bytes;
+use cored_metrics::waits::Wait;
 use cored_proto::sizes;
 use cored_proto::{Kind, Method};
 use cored_store::auth::{Permit, Store};
@@ -147,6 +149,7 @@ impl Api {
         }
         if !may_proxy {
             self.require_leader(call)?;
+            time_authorization(call);
             call.permit = self.authorize(call, &call.who).await?;
         }
         // An administrator can always lift a limit, and diagnose a standby.
@@ -326,6 +329,16 @@ impl Api {
             timeouts = if self.settings.leader.id().is_some() { 0 } else { timeouts + 1 };
         }
         Err(Status::NO_LEADER)
+    }
+}
+
+/// Call before a call is authorized. Confirming the root role takes a quorum, and that wait counts
+/// toward the call's time.
+#[inline]
+fn time_authorization(call: &mut Call) {
+    if matches!(properties(call.method).access, Access::Root | Access::Diagnosis) {
+        call.arrived.get_or_insert_with(Instant::now);
+        call.delayed_by.get_or_insert(Wait::Quorum);
     }
 }
 

@@ -16,7 +16,7 @@ use cored_proto::{Method, etcdserverpb as pb};
 use futures_lite::future;
 
 use super::audit::AuditEntry;
-use super::{WAITING_COPIES, or_unidentified};
+use super::{WAITING_COPIES, or_unidentified, time_authorization};
 use crate::call::Call;
 use crate::methods::{Handler, properties};
 use crate::ranges::large::Response;
@@ -146,6 +146,7 @@ impl UnaryCall {
         let entered = api.enter(call).await;
         *audit = api.audit(call);
         entered?;
+        let has_arrived = call.arrived.is_some();
         api.admit(call).await?;
         let (bytes_max, unidentified) = api.largest_request(call, &call.who);
         let mut receive = pin!(receive(bytes_max));
@@ -155,7 +156,12 @@ impl UnaryCall {
                 // The client decides how long this takes, so its admission may be outdated.
                 call.permit = None;
                 // If the request has arrived, it waits for memory. Otherwise it is not timed yet.
-                call.delayed_by = Some(Wait::Memory);
+                if has_arrived {
+                    call.delayed_by = Some(Wait::Memory);
+                } else {
+                    call.arrived = None;
+                    call.delayed_by = None;
+                }
                 receive.await
             }
         };
@@ -251,6 +257,7 @@ impl Api {
             self.require_leader(call)?;
             let waits = properties(call.method).waits_for_token();
             call.who = Box::pin(self.identify_first(&mut call.caller, waits)).await;
+            time_authorization(call);
             call.permit = self.authorize(call, &call.who).await?;
         }
         Ok(())
