@@ -3,6 +3,8 @@
 //! Each key has two versions, a lease and a watcher. A bystander keeps writing and reading one of
 //! the keys, while the members do what they do by themselves.
 
+use std::collections::BTreeSet;
+
 use cored_store::types::{KeyRange, LaneId};
 
 use super::*;
@@ -156,4 +158,20 @@ fn what_a_member_does_by_itself_delays_a_request_no_longer_in_a_larger_store() {
         assert!(large.rounds <= small.rounds + ROUNDS_PER_MS, "{small:?}, {large:?}");
         assert!(large.turn_entries <= TURN_ENTRIES_MAX, "{large:?}");
     }
+}
+
+#[test]
+fn the_balancer_waits_for_a_checkpoint_before_reads_have_too_many_layers() {
+    let mut bench = Bench::start(1, 32, Limits { shards_min: 32, ..Limits::SERVER });
+    let shards_after_spreading = |bench: &mut Bench| {
+        spread(bench, 0);
+        let map = &bench.world.members[0].cores[0].engine.control().map;
+        map.starts().iter().map(|(_, lane)| *lane).collect::<BTreeSet<_>>().len()
+    };
+    bench.world.members[0].builds_stalled = true;
+    fill(&mut bench);
+    let shards = shards_after_spreading(&mut bench);
+    assert!((2..=17).contains(&shards), "{shards} shards after at most 16 moves");
+    bench.world.members[0].builds_stalled = false;
+    assert_eq!(shards_after_spreading(&mut bench), 32);
 }
