@@ -521,7 +521,7 @@ pub const FLAGS: &[Flag] = &[
          the cgroup's CPU quota (rounded down), the lanes, and one per 64 MiB of memory. Threads are\n\
          pinned only if there is one for each CPU and no lower quota.",
     ),
-    own("min-shards", "1", Form::Count, "Minimum number of shards with keys, up to --cores."),
+    own("min-shards", "1", Form::Count, "Minimum shards with keys, up to --cores and --lanes."),
     own(
         "membership",
         "manual",
@@ -550,7 +550,7 @@ pub const FLAGS: &[Flag] = &[
         "Write a checkpoint after this many bytes of WAL, or when new data occupies an eighth of\n\
          memory. If unset, the limit is lower for a small store and higher for a large one.",
     ),
-    own("disk-iops", "0", Form::Count, "The disk's limit in operations per second. 0 for none."),
+    own("disk-iops", "0", Form::Count, "The disk's limit in IOPS, at least 100. 0 for none."),
     own(
         "value-cache-bytes",
         "0",

@@ -6,8 +6,8 @@
 //! then become larger.
 //!
 //! The logs have one sequence of slots, and the files another: checkpoints, and the creation and
-//! removal of segments. So a record never waits behind a file. While both are busy, the logs get
-//! two thirds of the rate, and the files one third.
+//! removal of segments. So a log waits for files only if it outruns the creation of its next
+//! segment. While both are busy, the logs get two thirds of the rate, and the files one third.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
