@@ -273,8 +273,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a new leader gives leases less than their logged TTL",
         rule: "R13",
         file: "crates/store/src/lease/clock/mod.rs",
-        replace: "Lease::inherited(logged.ttl_s, logged.left_s, now_ms)",
-        with: "Lease::inherited(logged.ttl_s.min(1), logged.left_s, now_ms)",
+        replace: "Lease::inherited(logged.ttl_s, logged.left_s, self.started_ms)",
+        with: "Lease::inherited(logged.ttl_s.min(1), logged.left_s, self.started_ms)",
     },
     Mutant {
         name: "a copied checkpoint is published before its blocks are durable",

@@ -117,10 +117,10 @@ pub const CLUSTER: &[Mutant] = &[
         name: "a checkpoint records the membership from before its cuts",
         rule: "R14",
         file: "crates/engine/src/engine/checkpoint/director/mod.rs",
-        replace: "for record in core.control.controls() {",
+        replace: "for record in core.control.controls_except_leases() {",
         with: "let members = Record::Members((*core.members.configuration).clone());
         redo::encode(&mut control, &members, release);
-        for record in core.control.controls() {",
+        for record in core.control.controls_except_leases() {",
     },
     Mutant {
         name: "a voter without a leader never tells its peers of a new address",

@@ -40,7 +40,7 @@ pub fn take() -> Vec<&'static str> {
     REACHED.replace(Some(Vec::new())).unwrap_or_default()
 }
 
-/// Counts work on `count` entries of a structure that grows with the store: versions,
+/// Counts work on `count` entries of a structure that grows with the store: versions, leases,
 /// leased keys or watchers. The simulation checks that no turn has more than a fixed amount of it.
 #[inline]
 pub fn visit_entries(count: usize) {

@@ -167,6 +167,7 @@ fn use_store(data_dir: &Path) {
         compacted: at,
         cuts: manifest.cuts.into(),
         control: manifest.control,
+        leases: Default::default(),
         layers: store.frozen(),
         checkpoint: Some(checkpoint),
         defragments_through: Some(1),

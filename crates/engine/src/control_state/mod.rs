@@ -146,25 +146,15 @@ impl ControlState {
         }
     }
 
-    /// Returns the control records that rebuild this state. The lease records are produced lazily,
-    /// because collecting them would take more memory than the leases themselves.
+    /// Returns the control records that rebuild this state.
     pub fn controls(&self) -> impl Iterator<Item = Control> {
-        let version = self.map.version();
-        let ranges = self.map.starts().to_vec();
-        let left = self.leases.iter().filter(|(_, logged)| logged.left_s > 0);
-        let left = left.map(|(lease, logged)| (lease, logged.left_s)).collect();
-        let grants = self.leases.iter().map(|(lease, logged)| (lease, logged.ttl_s));
-        let owner = |(lease, user): (_, &Bytes)| Control::LeaseOwner { lease, user: user.clone() };
-        [Control::Map { version, ranges }, Control::Compact(self.compacted)]
-            .into_iter()
-            .chain(grants.map(|(lease, ttl_s)| Control::Grant { lease, ttl_s }))
-            .chain([Control::Remaining(left)])
-            .chain(self.leases.owners().map(owner))
-            .chain(self.controls_after_leases())
+        self.controls_except_leases().into_iter().chain(lease_controls(&self.leases))
     }
 
-    fn controls_after_leases(&self) -> Vec<Control> {
-        let mut controls = Vec::new();
+    /// The part of [`ControlState::controls`] that does not grow with the store.
+    pub(crate) fn controls_except_leases(&self) -> Vec<Control> {
+        let map = Control::Map { version: self.map.version(), ranges: self.map.starts().to_vec() };
+        let mut controls = vec![map, Control::Compact(self.compacted)];
         let limits = self.limits.limits();
         if !limits.is_empty() {
             controls.push(Control::Limits(limits));
@@ -193,6 +183,16 @@ impl ControlState {
         }
         controls
     }
+}
+
+/// Returns the control records that rebuild `leases`. They are produced lazily, because collecting
+/// them would take more memory than the leases themselves.
+pub(crate) fn lease_controls(leases: &lease::Table) -> impl Iterator<Item = Control> {
+    let left = leases.iter().filter(|(_, logged)| logged.left_s > 0);
+    let left = left.map(|(lease, logged)| (lease, logged.left_s)).collect();
+    let grants = leases.iter().map(|(lease, logged)| Control::Grant { lease, ttl_s: logged.ttl_s });
+    let owner = |(lease, user): (_, &Bytes)| Control::LeaseOwner { lease, user: user.clone() };
+    grants.chain([Control::Remaining(left)]).chain(leases.owners().map(owner))
 }
 
 #[cfg(test)]

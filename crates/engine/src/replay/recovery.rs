@@ -83,7 +83,6 @@ impl CheckpointState {
                 _ => {}
             }
         }
-        checkpoint.control.leases.shrink_to_fit();
         Ok(checkpoint)
     }
 

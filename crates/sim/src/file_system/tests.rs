@@ -74,6 +74,7 @@ fn build(checkpoints: &mut Checkpoints, number: usize) -> bool {
             compacted: at,
             cuts: vec![Cut { index: at.0 as u64, term: 1 }].into(),
             control: control.into(),
+            leases: Default::default(),
             layers: store.frozen(),
             checkpoint: checkpoints.checkpoint().cloned(),
             defragments_through: None,

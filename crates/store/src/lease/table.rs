@@ -1,10 +1,10 @@
 //! The table of existing leases, with their granted and last logged remaining TTLs. Every core has
 //! a copy. Deadlines are tracked by the coordinator's [`Clock`](super::Clock).
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
+use imbl::OrdMap;
 
+use crate::probe::visit_entries;
 use crate::types::LeaseId;
 
 /// A lease as recorded in the log.
@@ -15,17 +15,17 @@ pub struct LoggedLease {
     pub left_s: i64,
 }
 
-/// All existing leases, and the users who own them.
+/// All existing leases, and the users who own them. Cloning takes constant time.
 ///
 /// Invariants: every lease in `owners` is in `leases`. `owned` and `owners_bytes` are derived from
 /// `owners`, and always match it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
-    leases: BTreeMap<LeaseId, LoggedLease>,
+    leases: OrdMap<LeaseId, LoggedLease>,
     /// The owner of each lease that has one. A lease counts toward its owner's limit on leases.
-    owners: BTreeMap<LeaseId, Bytes>,
+    owners: OrdMap<LeaseId, Bytes>,
     /// The number of leases in `owners` for each user; never 0.
-    owned: BTreeMap<Bytes, usize>,
+    owned: OrdMap<Bytes, usize>,
     /// The total length of the names in `owners`.
     owners_bytes: usize,
 }
@@ -38,14 +38,6 @@ impl Table {
 
     pub fn insert(&mut self, lease: LeaseId, logged: LoggedLease) {
         self.leases.insert(lease, logged);
-    }
-
-    /// Rebuilds the B-trees with full nodes. Loading a checkpoint inserts the leases in order,
-    /// which leaves the nodes half empty. Without this, the leases would take more memory after a
-    /// restart than before.
-    pub fn shrink_to_fit(&mut self) {
-        self.leases = std::mem::take(&mut self.leases).into_iter().collect();
-        self.owners = std::mem::take(&mut self.owners).into_iter().collect();
     }
 
     /// Sets a lease's remaining TTL. Does nothing if the lease does not exist.
@@ -102,7 +94,7 @@ impl Table {
 
     /// All leases, by ascending ID.
     pub fn iter(&self) -> impl Iterator<Item = (LeaseId, LoggedLease)> + '_ {
-        self.leases.iter().map(|(lease, logged)| (*lease, *logged))
+        self.leases.iter().inspect(|_| visit_entries(1)).map(|(lease, logged)| (*lease, *logged))
     }
 
     pub fn len(&self) -> usize {

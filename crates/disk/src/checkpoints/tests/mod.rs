@@ -185,6 +185,7 @@ fn changes(
         compacted: if compact { at } else { Revision::ZERO },
         cuts: vec![Cut { index: at.0 as u64, term: 1 }; usize::from(LANES)].into(),
         control: control.into(),
+        leases: Default::default(),
         layers: store.frozen(),
         checkpoint: latest.map(|found| Arc::clone(&found.checkpoint)),
         defragments_through: None,

@@ -307,6 +307,9 @@ impl Coordinator {
 
     /// Starts revoking expired and client-revoked leases, unless that is already under way.
     pub(super) fn revoke_leases(&mut self, core: &mut Core, fx: &mut Effects) {
+        if self.leases.ends.clock.inherit_some() {
+            core.want_turn();
+        }
         if self.leases.ends.take_expired(core) {
             self.begin_operation(core, ShardsOperation::EndLeases, fx);
         }

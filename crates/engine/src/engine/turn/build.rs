@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_store::format_version::Release;
+use cored_store::lease;
 use cored_store::mvcc::Layer;
 use cored_store::mvcc::build::{Build, Cleaning, Sink};
 use cored_store::mvcc::checkpoint::{Checkpoint, Contents, ValueSettings};
@@ -11,6 +12,7 @@ use cored_store::redo::{self, Control};
 use cored_store::types::{Position, Revision};
 
 use crate::checkpoint_format::Manifest;
+use crate::control_state::lease_controls;
 use crate::lane::Cut;
 
 /// Everything needed to build a checkpoint. It is a snapshot, so the build can take arbitrarily
@@ -23,8 +25,10 @@ pub struct CheckpointBuild {
     pub compacted: Revision,
     /// Each lane's cut at `at`: the checkpoint contains the lane's entries up to and including it.
     pub cuts: Arc<[Cut]>,
-    /// Control state and membership, encoded as redo records.
+    /// The membership and the control state except for the leases, encoded as redo records.
     pub control: Bytes,
+    /// Encoded only with the manifest, because there may be millions.
+    pub leases: lease::Table,
     /// The frozen layers of all shards.
     pub layers: Vec<Arc<Layer>>,
     /// The previous checkpoint.
@@ -71,6 +75,10 @@ impl CheckpointBuild {
     }
 
     pub fn manifest(&self, number: u64, cluster: u64, member: u64, contents: Contents) -> Manifest {
+        let mut control = self.control.to_vec();
+        for record in lease_controls(&self.leases) {
+            redo::encode_control(&mut control, self.at, &record, Release::OLDEST);
+        }
         Manifest {
             number,
             cluster,
@@ -79,7 +87,7 @@ impl CheckpointBuild {
             others: self.at.others,
             compacted: self.compacted,
             cuts: self.cuts.to_vec(),
-            control: self.control.clone(),
+            control: control.into(),
             contents,
         }
     }

@@ -37,7 +37,8 @@ impl Cluster {
     fn start(keys: u64) -> Cluster {
         let mut bench = Bench::start(3, 2, Limits::SERVER);
         let leader = bench.leader();
-        for id in 1..=LEASES {
+        // Only the first `LEASES` have keys.
+        for id in 1..=keys {
             let grant = Request::LeaseGrant { id: LeaseId(id as i64), ttl_s: 3600, user: None };
             bench.request((leader, 0), grant);
         }
@@ -147,6 +148,10 @@ fn pauses(keys: u64) -> Vec<Pause> {
     }));
     pauses.push(cluster.during("a checkpoint", |it| it.bench.request(leader, Request::Checkpoint)));
     pauses.push(cluster.during("a cleaning", |it| it.bench.request(leader, Request::Defragment)));
+    pauses.push(cluster.during("a new leader", |it| {
+        it.bench.world.members[leader.0].order.leader().hand_to(None);
+    }));
+    assert_ne!(cluster.bench.leader(), leader.0);
     pauses
 }
 

@@ -17,6 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Table;
 use crate::types::LeaseId;
 
+/// How many leases one call of [`Clock::inherit_some`] handles, in about half a millisecond.
+const INHERITED_PER_STEP: usize = 512;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Renewal {
     pub ttl_s: i64,
@@ -83,6 +86,7 @@ impl Lease {
 /// The deadlines of all leases.
 ///
 /// Invariants:
+/// - No lease is both in `leases` and in `pending`.
 /// - `deadlines` has exactly one entry for each lease that is not expiring.
 /// - `log_due` has exactly one entry for each lease whose remaining TTL must be logged again.
 ///
@@ -95,6 +99,9 @@ pub struct Clock {
     deadlines: BTreeSet<(u64, LeaseId)>,
     /// When each lease's remaining TTL must next be logged.
     log_due: BTreeSet<(u64, LeaseId)>,
+    /// The inherited leases that have no entry in `leases` yet. Their TTLs run from `started_ms`.
+    pending: Table,
+    started_ms: u64,
 }
 
 /// A lease's TTL, in seconds.
@@ -106,26 +113,48 @@ pub struct TimeToLive {
 }
 
 impl Clock {
-    /// Starts all leases with their logged remaining TTLs. The B-trees are built in bulk, because
-    /// inserting the leases one by one, in order, would leave their nodes half empty.
+    /// Starts all leases with their logged remaining TTLs. The caller must then call
+    /// [`Clock::inherit_some`] until it returns false. Until then, leases may expire late.
     pub fn of(table: &Table, now_ms: u64) -> Clock {
-        let leases: BTreeMap<LeaseId, Lease> = table
-            .iter()
-            .map(|(id, logged)| (id, Lease::inherited(logged.ttl_s, logged.left_s, now_ms)))
-            .collect();
-        let deadlines = leases.iter().map(|(id, lease)| (lease.deadline_ms, *id)).collect();
-        let log_due =
-            leases.iter().filter_map(|(id, lease)| Some((lease.log_due_ms()?, *id))).collect();
-        Clock { leases, deadlines, log_due }
+        let mut clock = Clock { pending: table.clone(), started_ms: now_ms, ..Clock::default() };
+        clock.inherit_some();
+        clock
+    }
+
+    /// Indexes some of the inherited leases. Returns whether any are left.
+    pub fn inherit_some(&mut self) -> bool {
+        if self.pending.is_empty() {
+            return false;
+        }
+        let ids: Vec<_> = self.pending.iter().take(INHERITED_PER_STEP).map(|(id, _)| id).collect();
+        for id in ids {
+            self.inherit(id);
+        }
+        !self.pending.is_empty()
+    }
+
+    /// Indexes a lease if it is pending.
+    fn inherit(&mut self, id: LeaseId) {
+        if let Some(lease) = self.pending_lease(id) {
+            self.pending.revoke(id);
+            self.insert(id, lease);
+        }
+    }
+
+    fn pending_lease(&self, id: LeaseId) -> Option<Lease> {
+        let logged = self.pending.get(id)?;
+        Some(Lease::inherited(logged.ttl_s, logged.left_s, self.started_ms))
     }
 
     pub fn grant(&mut self, id: LeaseId, ttl_s: i64, now_ms: u64) {
+        self.inherit(id);
         self.insert(id, Lease::new(ttl_s, 0, now_ms));
     }
 
     /// Resets a lease to its full TTL. Returns `None` if the lease is unknown or has expired, even
     /// if its keys still exist.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<Renewal> {
+        self.inherit(id);
         let lease = self.leases.get_mut(&id)?;
         if lease.is_expiring || lease.deadline_ms <= now_ms {
             return None;
@@ -146,6 +175,7 @@ impl Clock {
     /// the *fence*, the alarm that a standby raises to take over, has been cleared. The fence
     /// blocked renewals, so clients need time to renew.
     pub fn restart(&mut self, now_ms: u64) {
+        while self.inherit_some() {}
         for (id, mut lease) in std::mem::take(self).leases {
             let left_ms = millis(lease.last_logged_s());
             lease.deadline_ms = lease.deadline_ms.max(now_ms.saturating_add(left_ms));
@@ -155,15 +185,17 @@ impl Clock {
 
     /// Returns `None` if the lease does not exist.
     pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<TimeToLive> {
-        let lease = self.leases.get(&id)?;
+        let lease = self.leases.get(&id).copied().or_else(|| self.pending_lease(id))?;
         let remaining_s = (lease.deadline_ms.saturating_sub(now_ms) / 1000) as i64;
         Some(TimeToLive { granted_s: lease.ttl_s, remaining_s })
     }
 
-    /// All leases in expiry order. Those that are already expiring come first, by ID.
+    /// All leases in expiry order. Those that are already expiring come first, by ID, and those
+    /// that are not indexed yet come last.
     pub fn by_expiry(&self) -> impl Iterator<Item = LeaseId> + '_ {
         let expiring = self.leases.iter().filter(|(_, lease)| lease.is_expiring).map(|(id, _)| *id);
-        expiring.chain(self.deadlines.iter().map(|(_, id)| *id))
+        let running = self.deadlines.iter().map(|(_, id)| *id);
+        expiring.chain(running).chain(self.pending.iter().map(|(id, _)| id))
     }
 
     pub fn revoke(&mut self, id: LeaseId) {
@@ -203,6 +235,7 @@ impl Clock {
     /// Like [`Clock::take_times_to_log`], but for every lease whose remaining TTL has changed. Used
     /// for the last record before a clean shutdown.
     pub fn all_remaining(&mut self, now_ms: u64) -> Vec<(LeaseId, i64)> {
+        while self.inherit_some() {}
         let mut changed = Vec::new();
         for (&id, lease) in &self.leases {
             if !lease.is_expiring && lease.left_s(now_ms) != lease.last_logged_s() {
@@ -251,6 +284,7 @@ impl Clock {
     }
 
     fn remove(&mut self, id: LeaseId) -> Option<Lease> {
+        self.inherit(id);
         let lease = self.leases.remove(&id)?;
         self.unindex(id, &lease);
         Some(lease)

@@ -15,12 +15,31 @@ fn a_clock_starts_with_the_logged_remaining_ttls() {
     table.grant(A, 100);
     table.grant(B, 100);
     table.set_left(A, 30);
-    table.shrink_to_fit();
     let mut clock = Clock::of(&table, 1_000);
     assert!(clock.by_expiry().eq([A, B]));
     assert_eq!(clock.take_times_to_log(11_000, 9), [(B, 90), (A, 20)]);
     assert_eq!(clock.expired(30_999, 9), []);
     assert_eq!(clock.expired(31_000, 9), [A]);
+}
+
+#[test]
+fn a_lease_behaves_the_same_before_it_is_indexed() {
+    let count = 3 * INHERITED_PER_STEP as i64;
+    let mut table = Table::default();
+    for id in 1..=count {
+        table.grant(LeaseId(id), 10);
+    }
+    let [renewed, revoked, untouched] = [count, count - 1, count - 2].map(LeaseId);
+    let mut clock = Clock::of(&table, 1_000);
+    assert_eq!(clock.renew(renewed, 5_000), Some(Renewal { ttl_s: 10, must_log: false }));
+    clock.revoke(revoked);
+    let left = Some(TimeToLive { granted_s: 10, remaining_s: 6 });
+    assert_eq!(clock.time_to_live(untouched, 5_000), left);
+    assert_eq!(clock.by_expiry().count(), table.len() - 1);
+    while clock.inherit_some() {}
+    assert_eq!(clock.expired(10_999, usize::MAX), []);
+    assert_eq!(clock.expired(11_000, usize::MAX).len(), table.len() - 2);
+    assert_eq!(clock.expired(15_000, usize::MAX), [renewed]);
 }
 
 #[test]

@@ -221,7 +221,7 @@ impl CheckpointDirector {
         self.frozen_moves = std::mem::take(&mut self.moves_since_freeze);
         let mut control = Vec::new();
         let release = core.release();
-        for record in core.control.controls() {
+        for record in core.control.controls_except_leases() {
             redo::encode_control(&mut control, at, &record, release);
         }
         let build = CheckpointBuild {
@@ -229,6 +229,7 @@ impl CheckpointDirector {
             compacted,
             cuts: vec![Cut::default(); usize::from(core.lane_count)].into(),
             control: control.into(),
+            leases: core.control.leases.clone(),
             layers: Vec::new(),
             checkpoint: self.latest.clone(),
             defragments_through: self.defragmentation.as_mut().map(Defragmentation::begin_step),
