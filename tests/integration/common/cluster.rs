@@ -268,9 +268,11 @@ impl Cluster {
 
     /// Like [`Cluster::wait_equal`], for a subset of the members.
     pub fn wait_equal_among(&self, members: &[usize]) {
-        let hash = |at, revision: i64| {
+        let hash = |at: usize, revision: i64| {
             let body = json!({ "revision": revision.to_string() });
-            let (status, response) = self.call(at, "/v3/maintenance/hashkv", &body);
+            // A member that has fallen behind restarts once it has copied a checkpoint.
+            let mut http = Http::try_connect(self.members[at].place.client).ok()?;
+            let (status, response) = http.call("/v3/maintenance/hashkv", &body).ok()?;
             (status == 200).then(|| (response["hash"].clone(), number(&response["hash_revision"])))
         };
         wait_until("the members are equal", || {
