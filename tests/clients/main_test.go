@@ -4,6 +4,7 @@ package clients
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
@@ -42,27 +43,64 @@ func TestMain(m *testing.M) {
 		os.Exit(2)
 	}
 	onCored = os.Getenv("CLIENTS_SERVER") == "cored"
-	if err := prepare(); err != nil {
+	err := prepare()
+	if err == nil && os.Getenv("CLIENTS_RESTRICTED") != "" {
+		err = restrict()
+	}
+	if err != nil {
 		fmt.Fprintln(os.Stderr, "the server at", endpoint, "cannot be used:", err)
 		os.Exit(2)
 	}
 	os.Exit(m.Run())
 }
 
-// prepare connects, deletes all data and starts to record the history, from which the tests
-// recompute its hash.
-func prepare() error {
+// connect makes all later calls as `user`, whose password is its name, or without credentials.
+func connect(user string) error {
 	var err error
-	client, err = clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, DialTimeout: 10 * time.Second, Logger: zap.NewNop()})
+	client, err = clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, DialTimeout: 10 * time.Second,
+		Username: user, Password: user, Logger: zap.NewNop()})
 	if err != nil {
 		return err
 	}
-	conn, err = grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20)))
-	if err != nil {
+	if user != "" {
+		// This connection sends the token.
+		conn = client.ActiveConnection()
+	} else if conn, err = grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20))); err != nil {
 		return err
 	}
 	kv, leases = pb.NewKVClient(conn), pb.NewLeaseClient(conn)
+	return nil
+}
+
+// restrict enables authentication, and continues as a user who may access only the tests' keys. The
+// server must then check the keys of each lease that the user names.
+func restrict() error {
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	errorOf := func(_ any, err error) error { return err }
+	for _, name := range []string{"root", "tenant"} {
+		err := errors.Join(errorOf(client.RoleAdd(ctx, name)), errorOf(client.UserAdd(ctx, name, name)),
+			errorOf(client.UserGrantRole(ctx, name, name)))
+		if err != nil {
+			return err
+		}
+	}
+	readWrite := clientv3.PermissionType(clientv3.PermReadWrite)
+	err := errors.Join(errorOf(client.RoleGrantPermission(ctx, "tenant", "Test", "Tesu", readWrite)),
+		errorOf(client.RoleGrantPermission(ctx, "tenant", "?", "", readWrite)), errorOf(client.AuthEnable(ctx)))
+	if err != nil {
+		return err
+	}
+	return connect("tenant")
+}
+
+// prepare connects, deletes all data and starts to record the history, from which the tests
+// recompute its hash.
+func prepare() error {
+	if err := connect(""); err != nil {
+		return err
+	}
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	deleted, err := kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
