@@ -54,7 +54,7 @@ pub struct Policy {
     /// The stored data besides the index: leases and their keys, users and limits.
     pub other_stored_bytes: u64,
     /// The lowest budget for stored data among the other members that have no room, or `u64::MAX`.
-    /// Only a leader knows.
+    /// Only a leader knows. It makes checkpoints due earlier, and changes nothing for clients.
     pub full_elsewhere_bytes: u64,
     /// Whether the checkpoint in progress has failed at least once.
     has_failed: bool,
@@ -122,7 +122,8 @@ impl Policy {
         if may_exceed_it && self.may_shrink(observed.now_ms) {
             return Some(Reason::Versions);
         }
-        let is_short = self.is_short_of_room() || observed.is_quota_short;
+        let is_too_large_elsewhere = room_elsewhere_bytes == 0;
+        let is_short = self.is_short_of_room() || observed.is_quota_short || is_too_large_elsewhere;
         let logical_bytes = self.latest.logical_bytes;
         let limit_bytes = if is_short { 0 } else { (logical_bytes / 2).max(RECLAIMED_BYTES_MIN) };
         let has_garbage = self.has_new_compaction(observed.collectable)
@@ -206,10 +207,9 @@ impl Policy {
         index_bytes + self.other_stored_bytes
     }
 
-    /// Whether garbage keeps a member full or short of memory.
+    /// Whether garbage keeps this member full or short of memory.
     pub fn is_short_of_room(&self) -> bool {
-        let is_too_large_elsewhere = self.stored_bytes() >= self.full_elsewhere_bytes;
-        self.memory.is_short || self.full_memory().is_some() || is_too_large_elsewhere
+        self.memory.is_short || self.full_memory().is_some()
     }
 
     /// Whether the next checkpoint may make this member full. It must not do so by keeping garbage
@@ -320,6 +320,16 @@ mod tests {
             policy.due(&Observation::default())
         };
         assert_eq!([due(5, 16), due(5, 15), due(15, 15)], [None, Some(Reason::Versions), None]);
+    }
+
+    #[test]
+    fn a_member_that_is_too_small_costs_the_leaders_readers_nothing() {
+        let mut policy = grown_by(0, 0);
+        policy.other_stored_bytes = 20 << 20;
+        policy.full_elsewhere_bytes = 10 << 20;
+        let compacted = Observation { collectable: Revision(5), ..Default::default() };
+        assert_eq!(policy.due(&compacted), Some(Reason::Reclaimable));
+        assert!(!policy.is_short_of_room() && !policy.may_become_full(), "pins would be revoked");
     }
 
     #[test]

@@ -41,7 +41,7 @@ impl CheckpointDirector {
     }
 
     /// Tells `Pins` whether a checkpoint keeps compacted versions for pinned reads. If the quota is
-    /// reached or a member lacks memory, also revokes the pins that keep garbage from being
+    /// reached or this member lacks memory, also revokes the pins that keep garbage from being
     /// collected.
     fn update_pins(&mut self, core: &Core) {
         // The latest checkpoint keeps such versions until the one in progress has replaced it.
