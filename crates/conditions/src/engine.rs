@@ -25,6 +25,10 @@ pub struct EngineConditions {
     looked_ms: u64,
     /// The watermark at the last look, if writes were waiting for it, and for how long they have.
     stalled: Option<(Position, u64)>,
+    /// An earlier watermark of the leader that this follower has not reached, and for how long.
+    unreached: Option<(Position, u64)>,
+    /// Whether it has not reached the last such watermark in time.
+    is_behind: bool,
 }
 
 impl EngineConditions {
@@ -51,7 +55,14 @@ impl EngineConditions {
                 format!("{own} has not caught up with the leader yet"),
             ));
         }
-        let stalled_ms = self.stalled_ms(health, now_ms);
+        let passed_ms = now_ms.saturating_sub(self.looked_ms).min(LOOK_INTERVAL_MS_MAX);
+        if self.is_behind(health, passed_ms) {
+            let cause =
+                format!("{own} hears the leader, but does not get or apply its writes in time");
+            found.push(Finding::new(Kind::NotFollowing, cause));
+        }
+        self.looked_ms = now_ms;
+        let stalled_ms = self.stalled_ms(health, passed_ms);
         if let Some(leader) = health.leader
             && stalled_ms >= STALLED_ELECTIONS * health.election_ms
         {
@@ -79,13 +90,34 @@ impl EngineConditions {
         found
     }
 
-    fn stalled_ms(&mut self, health: &Health, now_ms: u64) -> u64 {
-        let mut passed_ms = now_ms.saturating_sub(self.looked_ms).min(LOOK_INTERVAL_MS_MAX);
+    /// Whether this follower takes so long to reach the leader's watermark that requests time out.
+    fn is_behind(&mut self, health: &Health, passed_ms: u64) -> bool {
+        let is_following = health.is_open && health.leader.is_some();
+        let ahead = health.leader_watermark.filter(|it| is_following && *it > health.watermark);
+        // Requests wait for a large revision as long as it makes progress.
+        let has_new_part = health.last_part_ms > self.looked_ms;
+        match (&mut self.unreached, ahead) {
+            (_, None) => {
+                self.unreached = None;
+                self.is_behind = false;
+            }
+            (Some((target, waited_ms)), _) if *target > health.watermark => {
+                *waited_ms = if has_new_part { 0 } else { *waited_ms + passed_ms };
+                self.is_behind |= *waited_ms >= health.request_ms;
+            }
+            (unreached, Some(ahead)) => {
+                self.is_behind = unreached.is_some_and(|(_, ms)| ms >= health.request_ms);
+                *unreached = Some((ahead, 0));
+            }
+        }
+        self.is_behind
+    }
+
+    fn stalled_ms(&mut self, health: &Health, mut passed_ms: u64) -> u64 {
         // That time has its own condition.
         if health.leader.is_none() {
             passed_ms = 0;
         }
-        self.looked_ms = now_ms;
         self.stalled = match (self.stalled, health.awaited_watermark) {
             (Some((before, ms)), Some(now)) if before == now => Some((now, ms + passed_ms)),
             (_, now) => now.map(|now| (now, 0)),
@@ -171,6 +203,7 @@ fn of_roster(health: &Health) -> Option<Finding> {
 mod tests {
     use cored_proto::etcdserverpb::Member;
     use cored_store::standby::fence_id;
+    use cored_store::types::Revision;
 
     use super::*;
 
@@ -205,6 +238,27 @@ mod tests {
         let found = find(&Health { leader: None, ..leader_of(3) }, &[2, 3]);
         let cause = "m1 has no leader, and does not hear m2, m3".to_owned();
         assert_eq!(found, [Finding::new(Kind::NoLeader, cause)]);
+    }
+
+    #[test]
+    fn a_follower_is_behind_until_it_reaches_the_leaders_watermark_in_time_again() {
+        let mut conditions = EngineConditions::default();
+        let mut now_ms = 0;
+        let mut is_behind = |(own, leaders): (i64, i64)| {
+            now_ms += 1000;
+            let health = Health {
+                leader: Some(2),
+                watermark: Revision(own).into(),
+                leader_watermark: Some(Revision(leaders).into()),
+                request_ms: 3000,
+                ..leader_of(3)
+            };
+            let found = conditions.find(&health, &BTreeSet::new(), now_ms);
+            found.iter().any(|it| it.kind == Kind::NotFollowing)
+        };
+        assert_eq!([(1, 2), (2, 3), (3, 4), (4, 5), (5, 9)].map(&mut is_behind), [false; 5]);
+        assert_eq!([(6, 20), (7, 30), (8, 40)].map(&mut is_behind), [false, false, true]);
+        assert_eq!([(9, 50), (20, 50), (50, 51)].map(&mut is_behind), [true, true, false]);
     }
 
     #[test]

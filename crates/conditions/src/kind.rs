@@ -125,6 +125,11 @@ kinds! {
         next: "Wait. It serves again when it has the leader's data.",
         page: "cluster.md"
     }
+    NotFollowing "not_following" RequestsFail {
+        set: "this member does not follow the log", cleared: "this member follows the log again",
+        next: "Look for a lack of memory, a slow disk or a slow link on this member. Meanwhile it tells clients that it has no leader.",
+        page: "cluster.md#failure-modes"
+    }
     CommitsStalled "commits_stalled" WritesFail {
         set: "writes are not being committed", cleared: "writes are being committed again",
         next: "Look for a slow disk or link in the conditions of all members.",
@@ -274,7 +279,14 @@ impl Kind {
 
     /// Whether it usually follows from a fault that is elsewhere.
     pub(crate) fn is_symptom(self) -> bool {
-        matches!(self, Kind::NoLeader | Kind::CatchingUp | Kind::CommitsStalled | Kind::Starting)
+        matches!(
+            self,
+            Kind::NoLeader
+                | Kind::NotFollowing
+                | Kind::CatchingUp
+                | Kind::CommitsStalled
+                | Kind::Starting
+        )
     }
 }
 

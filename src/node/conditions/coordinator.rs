@@ -52,6 +52,7 @@ impl CoordinatorWatch {
         self.was_standby = engine.is_standby();
         let (mut found, unreachable) = links.conditions(&health);
         found.extend(self.engine.find(&health, &unreachable, now_ms));
+        engine.order().leader().set_behind(found.iter().any(|it| it.kind == Kind::NotFollowing));
         if engine.is_standby() {
             let record = &engine.control().standby.source;
             found.extend(of_standby(record));

@@ -27,9 +27,16 @@ pub struct Health {
     /// unfinished records, or an epoch is pending. Otherwise `None`, so that an idle member does
     /// not look stalled.
     pub awaited_watermark: Option<Position>,
+    pub watermark: Position,
+    /// On a follower, the leader's watermark, as far as it is known.
+    pub leader_watermark: Option<Position>,
+    /// When this follower last received or applied a part of a large revision.
+    pub last_part_ms: u64,
     /// Whether lane 0 has a later term than the last epoch that this member has applied (R6).
     pub is_epoch_pending: bool,
     pub election_ms: u64,
+    /// How long a request waits for the leader's entries.
+    pub request_ms: u64,
     /// The active alarms as they were logged, including internal kinds.
     pub alarms: Vec<pb::AlarmMember>,
     pub is_disk_full: bool,
@@ -67,7 +74,11 @@ impl Engine {
             why_leader_lost: coordinator.leader_events.why_lost(),
             is_open: core.is_open(),
             awaited_watermark: is_awaited.then_some(watermark),
+            watermark,
+            leader_watermark: core.follows().then(|| coordinator.follower.upto()),
+            last_part_ms: core.order.large_revision().last_part_ms(),
             is_epoch_pending,
+            request_ms: core.timeouts.request_ms,
             election_ms: core.timeouts.election_ms,
             alarms: alarms.map(|(alarm, member_id)| pb::AlarmMember { member_id, alarm }).collect(),
             is_disk_full: coordinator.own.space.is_disk_full,

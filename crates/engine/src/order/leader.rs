@@ -2,7 +2,7 @@
 //! Any thread can also leave a request for a leadership transfer here, which the coordinator takes.
 //! No other data depends on these values, so all accesses are relaxed.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 /// A `successor` value that means any member.
 const ANY: u64 = u64::MAX;
@@ -13,6 +13,7 @@ pub struct Leader {
     id: AtomicU64,
     term: AtomicU64,
     changes: AtomicU64,
+    is_behind: AtomicBool,
     /// The target of the pending transfer request.
     successor: AtomicU64,
     /// The member that an operator wants to lead.
@@ -24,6 +25,18 @@ impl Leader {
         match self.id.load(Relaxed) {
             0 => None,
             id => Some(id),
+        }
+    }
+
+    /// Whether this member hears a leader, but does not follow its log: it has the condition
+    /// `not_following`. To clients, it is then like a member without a leader.
+    pub fn is_behind(&self) -> bool {
+        self.is_behind.load(Relaxed)
+    }
+
+    pub fn set_behind(&self, is_behind: bool) {
+        if self.is_behind() != is_behind {
+            self.is_behind.store(is_behind, Relaxed);
         }
     }
 
