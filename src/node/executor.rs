@@ -40,12 +40,11 @@ use super::shared::{Event, Shared};
 use crate::background::worker::Background;
 use crate::standby;
 
-/// Limit on a watch stream's unsent bytes. Above it, the stream's watchers drop their queues and
-/// catch up from history.
-const WATCH_WAITING_BYTES_MAX: usize = 4 << 20;
-
 /// Approximate size of one read from the history for a watcher, unless the member is small.
 const WATCH_HISTORY_BYTES: usize = 1 << 20;
+
+/// The most such reads that a core has in flight.
+const WATCH_READS_MAX: usize = 16;
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -170,6 +169,8 @@ fn new_api(
 pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
     let Identity { cluster, member, .. } = shared.identity;
     let memory = shared.memory.get().for_engine();
+    let events_bytes = shared.plan.events as usize / usize::from(shared.config.cores);
+    let history_bytes = WATCH_HISTORY_BYTES.min(events_bytes / 4);
     EngineSettings {
         member,
         session: logs::salt(),
@@ -185,11 +186,10 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
             max_request_bytes: shared.config.max_request_bytes,
             progress_notify_ms: u64::try_from(shared.config.watch_progress_interval.as_millis())
                 .unwrap_or(u64::MAX),
-            waiting_bytes_max: WATCH_WAITING_BYTES_MAX,
-            responses_bytes_max: shared.plan.events as usize,
-            watchers_max: (shared.plan.watchers >> 10) as usize,
-            // Several reads must fit in the eighth of the budget that is kept for new clients.
-            history_bytes: WATCH_HISTORY_BYTES.min(shared.plan.events as usize / 32),
+            unread_bytes: HubConfig::UNREAD_BYTES,
+            history_bytes,
+            // A read can have twice its size.
+            reads_max: (events_bytes / 2 / history_bytes).min(WATCH_READS_MAX),
         },
         priority: shared.config.leader_priority,
         auto_compaction: shared.config.auto_compaction,

@@ -5,8 +5,8 @@
 //!   its largest clients and slows down, and gives up the leadership if that lasts. The budgets of the
 //!   [plan](MemoryPlan) keep it from getting there, unless something leaks or a neighbour takes memory.
 //!
-//! The thread also takes back what connections have borrowed from the stored data's
-//! budget, which needs no measurement.
+//! The thread also takes back what connections have borrowed, if the stored data or another borrower
+//! needs it. That needs no measurement.
 //!
 //! A core can allocate gigabytes per second, so no fixed interval is short enough: the allocator also
 //! wakes the thread whenever a part of the free memory is gone.
@@ -181,6 +181,8 @@ pub(super) struct Governor {
     gauge: MemoryGauge,
     /// When the cores were last told to close clients, unless that series has ended.
     relieved_ms: Option<u64>,
+    /// What the connections have borrowed, as last published.
+    lent_bytes: u64,
 }
 
 impl Governor {
@@ -198,6 +200,7 @@ impl Governor {
             cache_bytes_max: config.value_cache_bytes.unwrap_or(u64::MAX),
             gauge: MemoryGauge(Arc::new(Published { latest, has_changed: AtomicBool::new(true) })),
             relieved_ms: None,
+            lent_bytes: 0,
         };
         governor.size_cache(sample);
         governor
@@ -253,7 +256,13 @@ impl Governor {
     /// Closes connections, if they exceed their budget or memory is short.
     fn reclaim(&mut self, consumers: &Consumers, sample: Sample) {
         let Consumers { order, clients, connections } = consumers;
-        let budget_bytes = connections_bytes(&sample.plan, order.usage().memory.stored_bytes());
+        let memory = &order.usage().memory;
+        let available_bytes = memory.unused_bytes().saturating_add(self.lent_bytes);
+        let budget_bytes = connections_bytes(&sample.plan, memory.stored_bytes())
+            .min(sample.plan.connections.saturating_add(available_bytes));
+        let lent_bytes =
+            (connections.held() as u64).min(budget_bytes).saturating_sub(sample.plan.connections);
+        memory.change_lent_bytes(std::mem::replace(&mut self.lent_bytes, lent_bytes), lent_bytes);
         connections.resize(budget_bytes as usize);
         let relief = if sample.is_short {
             Relief { bytes: sample.excess_bytes() as usize, cause: Cause::Shortage }

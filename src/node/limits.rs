@@ -137,9 +137,10 @@ pub(super) fn of_clients(plan: &MemoryPlan) -> FrontLimits {
         streams_max: u32::try_from(all_streams_max / 2).unwrap_or(u32::MAX),
         all_streams_max,
         pools: Pools {
-            requests: plan.requests as usize,
-            // The rest is the extra memory of local calls.
-            responses: (plan.responses / 9 * 8) as usize,
+            // The last message that a part admits can exceed it.
+            requests: (plan.requests / 4 * 3) as usize,
+            responses: (plan.responses / 3 * 2) as usize,
+            local: (plan.responses / 12) as usize,
             connections: connections_bytes,
         },
         first_window_bytes: waiting_bytes.clamp(16 << 10, 128 << 10) as u32,

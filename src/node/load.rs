@@ -68,7 +68,7 @@ impl LoadTracker {
                 self.taken = id.number;
                 request
             }
-            Input::Watch(_, WatchInput::Open { .. }) => return metrics.watch_streams.add(1),
+            Input::Watch(_, WatchInput::Open(_)) => return metrics.watch_streams.add(1),
             Input::Watch(_, WatchInput::Close) => return metrics.watch_streams.sub(1),
             _ => return,
         };

@@ -9,10 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cored_engine::checkpoint_format::Manifest;
+use cored_proto::etcdserverpb as pb;
 use cored_store::mvcc::checkpoint::BlockRef;
 use serde_json::{Value, json};
 
 use crate::common;
+use crate::common::auth::{call_with_token, enable_for_tenants, error_of, token_of};
 use crate::common::cluster::Cluster;
 use crate::common::failing_disk::{Disk, Health, SLOW};
 use crate::common::http::{Http, b64};
@@ -99,6 +101,42 @@ fn leadership_moves_when_the_leaders_disk_stalls() {
     let mut cluster = Cluster::start_with_default_timeouts();
     let disk = restart_with_failing_disk(&mut cluster, 0);
     check_stalled_leader(&cluster, || disk.set(Health::Stalled), || disk.set(Health::Healthy));
+}
+
+#[test]
+fn a_follower_with_a_stalled_disk_passes_on_the_renewals_of_any_user() {
+    let mut cluster = Cluster::start_with_default_timeouts();
+    let disk = restart_with_failing_disk(&mut cluster, 1);
+    let [follower, leader, _] = cluster.ports()[..] else { panic!("three members") };
+    enable_for_tenants(leader);
+    let holders = [("root", 1), ("a", 2), ("b", 3)].map(|(name, id)| {
+        let token = token_of(follower, name);
+        let grant = pb::LeaseGrantRequest { id, ttl: 600 };
+        assert_eq!(error_of(follower, &token, "Lease/LeaseGrant", &grant), None);
+        let put =
+            pb::PutRequest { key: format!("{name}/lock").into(), lease: id, ..<_>::default() };
+        assert_eq!(error_of(follower, &token, "KV/Put", &put), None);
+        (token, id)
+    });
+    let renew = |token: &str, id| {
+        let request = pb::LeaseKeepAliveRequest { id };
+        call_with_token::<pb::LeaseKeepAliveResponse>(
+            follower,
+            token,
+            "Lease/LeaseKeepAlive",
+            &request,
+        )
+    };
+    let denied = renew(&holders[1].0, holders[2].1).expect_err("the lease has another user's key");
+    assert_eq!(denied.1, "etcdserver: permission denied");
+    disk.set(Health::Stalled);
+    let put = pb::PutRequest { key: "unapplied".into(), ..Default::default() };
+    assert_eq!(error_of(leader, &holders[0].0, "KV/Put", &put), None);
+    crate::conditions::wait_for_condition(follower, "not_following");
+    for (token, id) in &holders {
+        assert_eq!(renew(token, *id).map(|renewed| renewed.ttl), Ok(600));
+    }
+    disk.set(Health::Healthy);
 }
 
 #[test]

@@ -56,3 +56,4 @@ mod ten_years;
 mod tenants;
 mod tls;
 mod upgrade;
+mod waiting;

@@ -1,15 +1,12 @@
 //! Connections with open streams move to other cores under load, and their clients notice nothing.
 
-use bytes::{Buf as _, Bytes, BytesMut};
-
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 
-use crate::common::TIMEOUT;
 use crate::common::cluster::Cluster;
-use crate::common::grpc::{self, Request, frame};
+use crate::common::grpc::{self, Connection, Request, Stream};
 use crate::common::wait::{Deadline, wait_until};
 
 const MOVED: &str = "a connection moves to another core";
@@ -20,48 +17,6 @@ const LEASE: i64 = 7;
 
 /// Small, so that the server is in the middle of a response whenever a stream is not being read.
 const WINDOW_BYTES: u32 = 10_000;
-
-type Connection = h2::client::SendRequest<Bytes>;
-
-struct Stream {
-    requests: h2::SendStream<Bytes>,
-    responses: h2::RecvStream,
-    received: BytesMut,
-}
-
-impl Stream {
-    async fn open(connection: &Connection, path: &str) -> Stream {
-        let head = http::Request::post(format!("http://x/etcdserverpb.{path}"));
-        let head = head.header("content-type", "application/grpc").body(()).unwrap();
-        let mut connection = connection.clone().ready().await.unwrap();
-        let (response, requests) = connection.send_request(head, false).unwrap();
-        Stream {
-            requests,
-            responses: response.await.unwrap().into_body(),
-            received: BytesMut::new(),
-        }
-    }
-
-    fn send(&mut self, request: &impl Message) {
-        self.requests.send_data(frame(0, &request.encode_to_vec()), false).unwrap();
-    }
-
-    async fn next<A: Message + Default>(&mut self) -> A {
-        loop {
-            if let Some([_, len @ ..]) = self.received.first_chunk::<5>()
-                && let len = u32::from_be_bytes(*len) as usize
-                && self.received.len() >= 5 + len
-            {
-                self.received.advance(5);
-                return A::decode(self.received.split_to(len)).expect("a response of this type");
-            }
-            let chunk = tokio::time::timeout(TIMEOUT, self.responses.data()).await;
-            let chunk = chunk.expect("more arrives").expect("the stream stays open").unwrap();
-            self.responses.flow_control().release_capacity(chunk.len()).unwrap();
-            self.received.extend_from_slice(&chunk);
-        }
-    }
-}
 
 /// A stream whose watchers all watch the key that every revision writes.
 struct Watch {

@@ -12,12 +12,13 @@ use std::time::Duration;
 use crate::common;
 use crate::common::cgroup::Cgroup;
 use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
-use crate::common::grpc::{self, Request};
+use crate::common::grpc::{self, Request, Stream};
 use crate::common::http::{b64, number};
 use crate::common::wait::{Period, wait_until};
 use crate::common::workload::{self, PUT};
 use crate::common::{Http, Process, Server};
 use crate::memory_soak::BACKSTOP;
+use cored_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use cored_store::format_version::Release;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -233,10 +234,29 @@ fn a_learner_that_is_too_small_falls_behind_until_the_data_fits_again() {
     cluster.members[1].process.kill();
     cluster.restart_with(1, |command| cgroup.add(command));
     cluster.wait_ready(1);
+    let runtime = grpc::runtime();
+    let mut watch = runtime.block_on(async {
+        let connection = grpc::connect(cluster.ports()[1]).await.expect("it accepts");
+        let mut watch =
+            Stream::open_with(&connection, "Watch/Watch", &[("hasleader", "true")]).await;
+        let create = pb::WatchCreateRequest { key: "key".into(), ..Default::default() };
+        watch.send(&pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+        assert!(watch.next::<pb::WatchResponse>().await.created);
+        watch
+    });
     put_long_keys(cluster.ports()[0], 0, 2 * FULL_MB);
     wait_until("it is left behind", || cluster.log(0).contains("which falls behind"));
     let put = json!({ "key": b64("key") });
     assert_eq!(cluster.call(0, "/v3/kv/put", &put).0, 200);
+
+    // It says so to watchers, to health checks and to requests.
+    const NO_LEADER: &str = "etcdserver: no leader";
+    assert_eq!(runtime.block_on(watch.try_next::<pb::WatchResponse>()), Err(NO_LEADER.to_owned()));
+    crate::conditions::wait_for_condition(cluster.ports()[1], "not_following");
+    let health =
+        Http::connect(cluster.ports()[1]).request("GET", "/health?serializable=false", b"");
+    assert_eq!(health.expect("a response").status, 503);
+    assert_eq!(cluster.call(1, "/v3/kv/put", &put).1["message"], NO_LEADER);
 
     let long_keys = json!({ "key": b64("0"), "range_end": b64(":") });
     let (_, deleted) = cluster.call(0, "/v3/kv/deleterange", &long_keys);
@@ -313,9 +333,9 @@ fn send_100_at_a_time(port: u16, put: Request<'static>) {
 }
 
 #[test]
-fn one_connection_may_have_most_of_the_watchers() {
+fn one_connection_of_a_small_member_may_have_many_watchers() {
     const WATCHERS: usize = 20_000;
-    let Some(cgroup) = Cgroup::with_memory("watchers", 1 << 30) else {
+    let Some(cgroup) = Cgroup::with_memory("watchers", 256 << 20) else {
         return common::skip("permission to create a cgroup with a memory limit");
     };
     let server = Server::start_with(|command| cgroup.add(command));
@@ -407,7 +427,7 @@ fn a_leak_in_a_follower_reaches_its_backstop_and_stops_no_writes() {
 }
 
 #[test]
-fn a_watcher_of_more_deleted_values_than_the_memory_holds_is_canceled() {
+fn a_watcher_of_more_deleted_values_than_the_memory_holds_gets_them_all() {
     let Some(cgroup) = Cgroup::with_memory("watched", MEMORY_BYTES) else {
         return common::skip("permission to create a cgroup with a memory limit");
     };
@@ -428,9 +448,16 @@ fn a_watcher_of_more_deleted_values_than_the_memory_holds_is_canceled() {
     let greedy = [watch(true, false), watch(true, true)];
     let mut modest = watch(false, false);
     server.call("/v3/kv/deleterange", &json!({ "key": b64("a/"), "range_end": b64("a0") }));
+    let encoded = b64(&value);
     for mut stream in greedy {
-        let response = stream.next().expect("connected").expect("a response");
-        assert_eq!(response["error"]["message"], cored_proto::sizes::NO_MEMORY);
+        let mut events = 0;
+        while events < MEMORY_BYTES >> 20 {
+            let response = stream.next_large();
+            for event in response["result"]["events"].as_array().expect("events") {
+                assert!(event["prev_kv"]["value"] == encoded);
+                events += 1;
+            }
+        }
     }
     let response = modest.next().expect("connected").expect("a response");
     assert_eq!(response["result"]["events"].as_array().map(Vec::len), Some(128));

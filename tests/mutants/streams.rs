@@ -6,13 +6,6 @@ const SUSPENSION: &str = "crates/store/src/watch/hub/suspension.rs";
 
 pub const MUTANTS: &[Mutant] = &[
     Mutant {
-        name: "a moved watch stream forgets its pending requests",
-        rule: "R11",
-        file: SUSPENSION,
-        replace: "deferred: std::mem::take(&mut stream.deferred),",
-        with: "deferred: VecDeque::new(),",
-    },
-    Mutant {
         name: "a moved watch stream forgets a progress request",
         rule: "R11",
         file: SUSPENSION,
@@ -43,9 +36,23 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a watch request overtakes deferred ones",
         rule: "R11",
-        file: "crates/store/src/watch/watcher.rs",
-        replace: " || !self.deferred.is_empty()",
-        with: "",
+        file: "crates/store/src/watch/hub/mod.rs",
+        replace: "(stream.is_in_revision() || !stream.deferred.is_empty())",
+        with: "stream.is_in_revision()",
+    },
+    Mutant {
+        name: "a response to a watch request interrupts the parts of a revision",
+        rule: "R11",
+        file: "crates/store/src/watch/hub/mod.rs",
+        replace: "(stream.is_in_revision() || !stream.deferred.is_empty())",
+        with: "!stream.deferred.is_empty()",
+    },
+    Mutant {
+        name: "a compaction cancels a watcher that the server has sent back to the history",
+        rule: "R11",
+        file: "crates/store/src/watch/hub/pin.rs",
+        replace: "needed = needed.min(self.watchers.get(index).next.prev());",
+        with: "let _ = index;",
     },
     Mutant {
         name: "a watcher that has had an event gets no more progress notifications",

@@ -66,7 +66,7 @@ use auth::passwords::Passwords;
 use auth::tokens::{Issuer, SignedToken, TokenCache};
 use request_queue::RequestQueue;
 use services::backup::BackupProvider;
-use shares::response_memory::Account;
+use shares::memory::Account;
 use status::{Code, Status};
 use stream::Requests;
 

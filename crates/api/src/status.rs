@@ -183,11 +183,11 @@ impl From<StreamError> for Status {
                 "users or permissions have changed; log in again and resume the watch",
             ),
             StreamError::Corrupt => Status::CORRUPT,
-            StreamError::NoMemory => Status::fixed(Code::Unavailable, sizes::NO_MEMORY),
             StreamError::TooLarge => Status::fixed(Code::ResourceExhausted, sizes::TOO_LARGE),
-            StreamError::TooManyRequests => Status::fixed(
+            // The new stream's watcher is canceled with the compaction's revision.
+            StreamError::Compacted => Status::fixed(
                 Code::Unavailable,
-                "too many requests while responses are unread; resume the watch",
+                "a compaction has removed the rest of a response; resume the watch",
             ),
         }
     }

@@ -4,14 +4,14 @@
 //! One task runs both ends of a queue, and polls the reader after the writer. A new message
 //! therefore wakes nobody: that would only poll the task a second time.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-pub use cored_store::watch::MessageRun;
+pub use cored_store::watch::{MessageRun, Part};
 
 use crate::handover::Handover;
 use crate::status::Status;
@@ -19,8 +19,45 @@ use crate::status::Status;
 /// Backpressure threshold for [`Responses::ready`].
 pub const WAITING_BYTES_MAX: usize = 256 << 10;
 
+/// How much a client accepts now. The transport sets this before it asks for more output. Clones refer
+/// to the same window.
+#[derive(Clone, Debug, Default)]
+pub struct Window(Rc<WindowState>);
+
+#[derive(Debug, Default)]
+struct WindowState {
+    bytes: Cell<Option<usize>>,
+    allows_any_cut: Cell<bool>,
+}
+
+impl Window {
+    /// A client can announce any window and never read.
+    const BYTES_MAX: usize = 1 << 20;
+    /// For a transport without flow control.
+    const DEFAULT_BYTES: usize = 256 << 10;
+
+    #[inline]
+    pub fn set(&self, bytes: usize) {
+        self.0.bytes.set(Some(bytes));
+    }
+
+    /// Lets the chunks of a response end inside a row.
+    pub fn allow_any_cut(&self) {
+        self.0.allows_any_cut.set(true);
+    }
+
+    pub(crate) fn allows_any_cut(&self) -> bool {
+        self.0.allows_any_cut.get()
+    }
+
+    #[inline]
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.bytes.get().unwrap_or(Window::DEFAULT_BYTES).min(Window::BYTES_MAX)
+    }
+}
+
 /// Capacity that an empty queue retains.
-pub(crate) const KEPT_RUNS: usize = 32;
+pub(crate) const KEPT_RUNS: usize = 24;
 
 /// A run's size including its queue slot. The slot counts twice because a `VecDeque` grows by
 /// doubling.
@@ -32,6 +69,7 @@ fn cost_bytes(run: &MessageRun) -> usize {
 struct Shared {
     queue: VecDeque<MessageRun>,
     bytes: usize,
+    window: Window,
     /// The final status, set when the producer finishes the stream.
     end: Option<Result<(), Status>>,
     /// The consumer was dropped.
@@ -104,8 +142,19 @@ impl Requests {
         Some(run)
     }
 
-    /// Whether the producer is waiting in `Responses::drained`, i.e. it has pushed its last message
-    /// and holds memory until that message is sent.
+    /// Whether the next run is only a part of a message.
+    #[inline]
+    pub fn is_part_next(&self) -> bool {
+        self.0.borrow().queue.front().is_some_and(|run| run.part().is_some())
+    }
+
+    #[inline]
+    pub fn set_window(&self, bytes: usize) {
+        self.0.borrow().window.set(bytes);
+    }
+
+    /// Whether the producer is waiting in `Responses::drained`, i.e. it holds memory until its last
+    /// message is sent.
     pub fn is_last_awaited(&self) -> bool {
         self.0.borrow().waits_for_last
     }
@@ -189,6 +238,10 @@ impl Responses {
         Poll::Pending
     }
 
+    pub(crate) fn window(&self) -> Window {
+        self.0.borrow().window.clone()
+    }
+
     /// The memory of the queued messages.
     pub fn queued_bytes(&self) -> usize {
         self.0.borrow().bytes
@@ -208,13 +261,13 @@ impl Responses {
         .await;
     }
 
-    /// Waits until the reader has taken all messages or is dropped. Call this only after the last
-    /// message: the frontend does not resume this task until that message has been sent.
+    /// Waits until the reader has taken all messages or is dropped. The frontend does not resume
+    /// this task until they have been sent.
     pub async fn drained(&self) {
         poll_fn(|cx| {
             let mut shared = self.0.borrow_mut();
-            shared.waits_for_last = true;
-            if shared.closed || shared.queue.is_empty() {
+            shared.waits_for_last = !shared.closed && !shared.queue.is_empty();
+            if !shared.waits_for_last {
                 return Poll::Ready(());
             }
             shared.producer = Some(cx.waker().clone());

@@ -8,7 +8,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_engine::request::{self, HashReply, Request, Slice, SliceOutput, SliceReply};
+use cored_engine::request::{
+    self, HashReply, Request, SLICE_BYTES, Slice, SliceOutput, SliceReply,
+};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::history::ALL;
 use cored_proto::mvccpb::KeyValue;
@@ -67,6 +69,7 @@ impl<E: Environment> Replicator<'_, E> {
             keys: KeyRange { start: first.into(), end: None },
             rows_max: usize::MAX,
             output: SliceOutput::Encoded,
+            bytes_max: SLICE_BYTES,
             allows_large_rows: true,
         }));
         let slice: SliceReply = self.request_engine(request).await?.typed().body;

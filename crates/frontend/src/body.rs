@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use cored_api::shares::response_memory::{Account, Reservation};
+use cored_api::shares::memory::{Account, Reservation};
 use http::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 
@@ -19,6 +19,18 @@ pub(super) enum Body {
     /// A response that is produced as the client receives it.
     Chunked(Box<ChunkedBody>),
     Stream(Box<Relay>),
+}
+
+impl Body {
+    /// Tells the producer how much the client accepts now.
+    #[inline]
+    pub(super) fn set_window(&self, bytes: usize) {
+        match self {
+            Body::Chunked(chunked) => chunked.window.set(bytes),
+            Body::Stream(relay) => relay.set_window(bytes),
+            Body::Nothing | Body::Whole(..) => {}
+        }
+    }
 }
 
 /// Reserves memory for a small response, such as an error, until the client has received it. A

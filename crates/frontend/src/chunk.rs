@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
-use cored_api::shares::response_memory::Reservation;
+use cored_api::shares::memory::Reservation;
 
 use super::frames::{FRAME_HEAD_BYTES, FramedRuns, frame_head};
 

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use cored_api::LargeResponse;
 use cored_api::status::{Code, Status};
+use cored_api::stream::Window;
 use futures_lite::Stream;
 use http::HeaderMap;
 use http_body::Frame;
@@ -21,9 +22,9 @@ pub(super) struct AbortError;
 
 pub(super) struct ChunkedBody {
     chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
+    pub(super) window: Window,
     format: Format,
-    /// Chunks not yet sent. Polling `chunks` to its end releases the response's memory reservation,
-    /// so that must wait until these are sent.
+    /// Chunks not yet sent. Polling `chunks` releases their memory, so that must wait until they are.
     unsent: UnsentChunks,
     call: Option<CallMeter>,
 }
@@ -32,7 +33,6 @@ pub(super) enum Format {
     Grpc {
         /// The message length, until the frame header has been written.
         len_bytes: Option<u32>,
-        left_bytes: usize,
     },
     Json(ChunkedJson),
     /// The bare value of a single key, already read (see `raw`). The response has no more rows,
@@ -43,13 +43,14 @@ pub(super) enum Format {
 impl ChunkedBody {
     pub(super) fn grpc(response: LargeResponse, call: CallMeter) -> ChunkedBody {
         let len_bytes = Some(response.len_bytes);
-        let left_bytes = response.len_bytes as usize;
-        ChunkedBody::new(response, Format::Grpc { len_bytes, left_bytes }, call)
+        response.window.allow_any_cut();
+        ChunkedBody::new(response, Format::Grpc { len_bytes }, call)
     }
 
     pub(super) fn new(response: LargeResponse, format: Format, call: CallMeter) -> ChunkedBody {
         ChunkedBody {
             chunks: response.chunks,
+            window: response.window,
             format,
             unsent: UnsentChunks::default(),
             call: Some(call),
@@ -66,22 +67,15 @@ impl ChunkedBody {
         {
             return Poll::Ready(Some(Ok(Frame::data(self.unsent.add(Chunk::plain(value))))));
         }
-        // Wait for earlier chunks to be sent before a poll that could end `chunks`. With gRPC,
-        // `left_bytes` shows when more follows, in which case there is no need to wait.
-        if !matches!(self.format, Format::Grpc { left_bytes: 1.., .. }) {
-            ready!(self.unsent.poll_none(cx));
-        }
+        ready!(self.unsent.poll_none(cx));
         let chunk =
             ready!(self.chunks.as_mut().poll_next(cx)).transpose().map_err(|_| AbortError)?;
         let is_last = chunk.is_none();
         let frame = match (&mut self.format, chunk) {
-            (Format::Grpc { len_bytes, left_bytes }, Some(chunk)) => {
-                *left_bytes = left_bytes.saturating_sub(chunk.len());
-                Frame::data(match len_bytes.take() {
-                    Some(len_bytes) => Chunk::first_part(len_bytes, chunk),
-                    None => Chunk::plain(chunk),
-                })
-            }
+            (Format::Grpc { len_bytes }, Some(chunk)) => Frame::data(match len_bytes.take() {
+                Some(len_bytes) => Chunk::first_part(len_bytes, chunk),
+                None => Chunk::plain(chunk),
+            }),
             (Format::Grpc { .. }, None) => {
                 let mut trailers = HeaderMap::with_capacity(1);
                 grpc::status_headers(None, &mut trailers);
@@ -113,21 +107,25 @@ mod tests {
     use crate::Meters;
 
     #[test]
-    fn a_response_finishes_only_after_its_last_chunk_is_sent() {
+    fn a_chunk_is_read_only_after_the_previous_one_is_sent() {
         let chunks = ["ab", "c"].map(|chunk| Ok::<_, Status>(Bytes::from(chunk)));
         let chunks = Box::pin(stream::iter(chunks));
         let meters = Rc::new(Meters { core: Arc::default(), measures_durations: false });
         let method = cored_proto::Method::Range;
         let call =
             CallMeter { meters, method, code: Code::Canceled, began: None, is_suspended: false };
-        let mut response = ChunkedBody::grpc(LargeResponse { len_bytes: 3, chunks }, call);
+        let mut response = ChunkedBody::grpc(
+            LargeResponse { len_bytes: 3, chunks, window: Window::default() },
+            call,
+        );
         let mut next = || match response.poll_frame(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(frame) => Some(frame.expect("a frame").expect("it is all there")),
             Poll::Pending => None,
         };
-        let chunks = [next(), next()];
-        assert!(chunks.iter().flatten().all(Frame::is_data) && next().is_none());
-        drop(chunks);
+        for _ in 0..2 {
+            let unsent = next().expect("a chunk");
+            assert!(unsent.is_data() && next().is_none());
+        }
         assert!(next().expect("the end").is_trailers());
     }
 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use cored_api::shares::response_memory::Account;
+use cored_api::shares::memory::Account;
 use cored_http2::PREFACE;
 use futures_lite::future::or;
 use hyper::body::Incoming;
@@ -144,7 +144,7 @@ async fn serve_socket<C: Service>(
     let is_http2 = resumed.is_some() || speaks_http2(socket, ticket, head).await?;
     let served = if is_http2 {
         let served = http2::serve(front, origin, socket, resumed, ticket);
-        match or(served, detect_stall(front, &origin.memory)).await {
+        match or(served, detect_stall(&origin.memory)).await {
             Ok(Outcome::Moves(core, state)) => {
                 return Some(Destination { core, http2: Some(state) });
             }
@@ -209,23 +209,17 @@ async fn serve_http1<C: Service>(
     });
     let mut connection = http1_settings(front).serve_connection(socket.clone(), service);
     let driven = drive(Pin::new(&mut connection), socket, ticket, &origin.footprint);
-    or(driven, detect_stall(front, &origin.memory)).await?;
+    or(driven, detect_stall(&origin.memory)).await?;
     let Some(upgrade) = origin.upgrade.take() else { return Ok(()) };
     let early = connection.into_parts().read_buf;
     let websocket = websocket::serve(front, origin, *upgrade, socket.clone(), early, ticket);
-    or(websocket, detect_stall(front, &origin.memory)).await
+    or(websocket, detect_stall(&origin.memory)).await
 }
 
-/// Completes if the client receives a response too slowly; see [`Account::begin_round`]. Must be
-/// polled whenever the connection is, because nothing wakes it when a response starts sending.
-async fn detect_stall<C, T>(front: &Front<C>, memory: &Account) -> Result<T, CloseReason> {
-    loop {
-        poll_fn(|_| if memory.is_sending() { Poll::Ready(()) } else { Poll::Pending }).await;
-        front.clock.sleep(front.responses.round()).await;
-        if memory.begin_round() {
-            return Err(CloseReason::Stalled);
-        }
-    }
+/// Completes if the connection must be closed because its client does not receive its responses.
+async fn detect_stall<T>(memory: &Account) -> Result<T, CloseReason> {
+    poll_fn(|cx| memory.poll_stalled(cx)).await;
+    Err(CloseReason::Stalled)
 }
 
 fn http1_settings<C>(front: &Front<C>) -> http1::Builder {

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use cored_api::http::endpoints::Page;
-use cored_api::shares::response_memory::Reservation;
+use cored_api::shares::memory::Reservation;
 use futures_lite::future::yield_now;
 use http::header::{
     ALLOW, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue,

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use cored_api::shares::response_memory::Account;
+use cored_api::shares::memory::Account;
 use cored_api::shares::{Charge, Share};
 
 /// Maximum size of a request's headers: enough for a token and some metadata. grpc-go allows far
@@ -39,7 +39,7 @@ impl Footprint {
         self.share().accounts.connections.held()
     }
 
-    /// The memory that closing the connection would free, except for its watchers.
+    /// The memory that closing the connection would free.
     pub(super) fn bytes(&self) -> usize {
         self.connection_bytes() + self.account.held_bytes()
     }

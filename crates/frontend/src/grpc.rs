@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes};
 use cored_api::Caller;
 use cored_api::handover::Handover;
 use cored_api::shares::Charge;
-use cored_api::shares::request_memory::{PartialRequest, UNCHARGED_BYTES};
+use cored_api::shares::memory::{PartialRequest, UNCHARGED_BYTES};
 use cored_api::status::{Code, Status};
 use cored_http2::Head;
 use cored_proto::Method;

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cored_api::shares::request_memory::PartialRequest;
+use cored_api::shares::memory::PartialRequest;
 use cored_api::status::{Code, Status};
 use cored_net::runtime;
 use flate2::Compression;

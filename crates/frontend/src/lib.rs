@@ -70,7 +70,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 pub use cored_api::http::endpoints::Page;
 use cored_api::methods::properties;
-use cored_api::shares::response_memory::{Account, Memory};
+use cored_api::shares::memory::{Account, Memory};
 use cored_api::shares::{Pools, Share, Shares};
 use cored_api::status::{Code, Status};
 use cored_api::stream::Responses;
@@ -104,13 +104,9 @@ pub struct FrontLimits {
     pub first_window_bytes: u32,
     /// The kernel's receive buffer of each connection. `None` lets it grow to several MiB.
     pub receive_buffer_bytes: Option<usize>,
-    /// While a request waits for memory, one that has stalled this long is rejected to make room.
-    pub partial_pause_max: Duration,
-    /// How long a client may take to receive each quarter of a response while other connections
-    /// wait for memory. A slower client is disconnected. The limit is a sixth of this if a waiting
-    /// connection holds less memory than the client, and ten times this if none is waiting or the
-    /// response is a backup.
-    pub response_timeout: Duration,
+    /// How long a client may stall in the middle of a message while others wait for its memory; see
+    /// [`cored_api::shares::memory`].
+    pub stall_timeout: Duration,
     /// `--grpc-keepalive-interval`: idle time before an HTTP/2 ping is sent. Zero disables pings.
     pub keepalive_interval: Duration,
     /// `--grpc-keepalive-timeout`: how long the client has to acknowledge a ping.
@@ -134,11 +130,15 @@ impl Default for FrontLimits {
             connections_max: 20_000,
             streams_max: u32::MAX,
             all_streams_max: 100_000,
-            pools: Pools { responses: 64 << 20, requests: 256 << 20, connections: 256 << 20 },
+            pools: Pools {
+                responses: 64 << 20,
+                requests: 256 << 20,
+                local: 8 << 20,
+                connections: 256 << 20,
+            },
             first_window_bytes: 128 << 10,
             receive_buffer_bytes: None,
-            partial_pause_max: Duration::from_secs(5),
-            response_timeout: Duration::from_secs(30),
+            stall_timeout: Duration::from_secs(5),
             keepalive_interval: Duration::from_secs(2 * 3600),
             keepalive_timeout: Duration::from_secs(20),
             ping_interval_min: Duration::from_secs(5),
@@ -247,7 +247,7 @@ struct Front<C> {
     stop: shutdown::Shutdown,
     /// By JSON path below `/v3/`.
     routes: HashMap<&'static str, Method>,
-    responses: Memory,
+    memory: Memory,
     streams: http2::Streams,
     incoming: Incoming,
     registry: Rc<eviction::Registry>,
@@ -277,8 +277,7 @@ struct ConnectionInfo {
 pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>) {
     let grace = config.limits.grace;
     let shares = Shares::new(Arc::clone(&incoming.shares));
-    let FrontLimits { response_timeout, partial_pause_max, .. } = config.limits;
-    let responses = Memory::new(Rc::clone(&shares), response_timeout, partial_pause_max);
+    let memory = Memory::new(Rc::clone(&shares), config.limits.stall_timeout);
     let streams = http2::Streams::new(config.limits.all_streams_max, Arc::clone(&incoming.streams));
     let registry = Rc::new(eviction::Registry::new(incoming.client_memory()));
     let front = Rc::new(Front {
@@ -289,7 +288,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
         buffers: Rc::default(),
         stop: shutdown::Shutdown::default(),
         routes: routes(),
-        responses,
+        memory,
         streams,
         incoming,
         registry: Rc::clone(&registry),
@@ -303,7 +302,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     runtime::spawn(async move { registry.run().await });
     runtime::spawn(serve_memory(Rc::clone(&front)));
     while let Some(connection) = front.incoming.next().await {
-        let memory = front.responses.account(listen::remote_address(&connection.socket.stream));
+        let memory = front.memory.account(listen::remote_address(&connection.socket.stream));
         spawn(&memory.clone(), connection::serve(Rc::clone(&front), connection, memory));
     }
     front.stop.advance(shutdown::Stage::Draining);
@@ -321,9 +320,9 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
 async fn serve_memory<C>(front: Rc<Front<C>>) {
     let mut alarm = clock::Alarm::default();
     poll_fn(|cx| {
-        if let Some(interval) = front.responses.serve(cx.waker()) {
+        if let Some(due) = front.memory.serve(cx.waker()) {
             let now = Instant::now();
-            alarm.set(&front.clock, now + interval.max(clock::TICK), now, cx);
+            alarm.set(&front.clock, due.max(now + clock::TICK), now, cx);
         }
         std::task::Poll::Pending
     })

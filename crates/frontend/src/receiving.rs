@@ -5,7 +5,7 @@ use std::pin::Pin;
 
 use bytes::{Bytes, BytesMut};
 use cored_api::shares::Charge;
-use cored_api::shares::request_memory::PartialRequest;
+use cored_api::shares::memory::PartialRequest;
 use cored_api::status::{Code, Status};
 use http_body::{Body, Frame};
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::{Buf, BytesMut};
 use cored_api::status::{Code, Status};
-use cored_api::stream::{MessageRun, Requests};
+use cored_api::stream::{MessageRun, Part, Requests};
 use cored_proto::Kind;
 use http::HeaderMap;
 use http_body::Frame;
@@ -26,8 +26,12 @@ const BATCH_BYTES: usize = 16 << 10;
 
 /// Encodes a stream's messages and final status.
 pub(super) trait StreamEncoder {
-    /// Takes one or more messages from `output`, which is not empty. Also returns their number.
-    fn chunk(&self, output: &mut Requests) -> (Chunk, usize);
+    /// Takes one or more messages from `output`, which is not empty. Also returns their number. A
+    /// part of a message may give no chunk.
+    fn chunk(&mut self, output: &mut Requests) -> (Option<Chunk>, usize);
+
+    /// Called once large chunks have been sent.
+    fn release(&mut self) {}
 
     /// Either appends the end of the stream, or returns trailers. No status means success.
     fn end(&self, status: Option<&Status>, out: &mut BytesMut) -> Option<HeaderMap>;
@@ -36,12 +40,20 @@ pub(super) trait StreamEncoder {
 pub(super) struct Frames;
 
 impl StreamEncoder for Frames {
-    fn chunk(&self, output: &mut Requests) -> (Chunk, usize) {
+    fn chunk(&mut self, output: &mut Requests) -> (Option<Chunk>, usize) {
         let first = output.pop_run().expect("a message is queued");
+        if let Some(Part { message_bytes, offset, .. }) = first.part() {
+            let (bytes, _) = first.split_first();
+            if offset == 0 {
+                return (Some(Chunk::first_part(message_bytes, bytes)), 1);
+            }
+            return (Some(Chunk::plain(bytes)), 0);
+        }
         let mut later = VecDeque::new();
         let mut bytes = framed_len(&first);
         let mut count = first.count();
         while bytes < BATCH_BYTES
+            && !output.is_part_next()
             && let Some(run) = output.pop_run()
         {
             bytes += framed_len(&run);
@@ -49,13 +61,13 @@ impl StreamEncoder for Frames {
             later.push_back(run);
         }
         if !later.is_empty() {
-            return (Chunk::runs(FramedRuns::new(first, later)), count);
+            return (Some(Chunk::runs(FramedRuns::new(first, later))), count);
         }
         let chunk = match first.into_plain() {
             Ok(message) => Chunk::framed(message),
             Err(run) => Chunk::runs(FramedRuns::new(run, later)),
         };
-        (chunk, count)
+        (Some(chunk), count)
     }
 
     fn end(&self, status: Option<&Status>, _out: &mut BytesMut) -> Option<HeaderMap> {
@@ -138,16 +150,23 @@ impl Relay {
         if self.ended {
             return Poll::Ready(None);
         }
-        match self.poll_output(cx) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(Some(Ok(()))) => {
-                let (chunk, count) = self.encoder.chunk(&mut self.output);
-                self.call.messages_sent(count);
-                Poll::Ready(Some(Frame::data(chunk)))
+        loop {
+            match ready!(self.poll_output(cx)) {
+                Some(Ok(())) => {}
+                Some(Err(status)) => return Poll::Ready(self.finish(Some(&status))),
+                None => return Poll::Ready(self.finish(None)),
             }
-            Poll::Ready(Some(Err(status))) => Poll::Ready(self.finish(Some(&status))),
-            Poll::Ready(None) => Poll::Ready(self.finish(None)),
+            let (chunk, count) = self.encoder.chunk(&mut self.output);
+            self.call.messages_sent(count);
+            if let Some(chunk) = chunk {
+                return Poll::Ready(Some(Frame::data(chunk)));
+            }
         }
+    }
+
+    #[inline]
+    pub(super) fn set_window(&self, bytes: usize) {
+        self.output.set_window(bytes);
     }
 
     /// Runs the handler, even if it has responses queued.
@@ -183,6 +202,7 @@ impl Relay {
         if self.output.is_last_awaited() || self.is_large_unsent {
             ready!(self.unsent.poll_none(cx));
             self.is_large_unsent = false;
+            self.encoder.release();
         }
         self.poll_handler(cx);
         let polled = self.output.peek();

@@ -34,7 +34,7 @@ fn leases_of(request: &Request) -> Vec<LeaseId> {
         Request::LeaseGrant { id, .. }
         | Request::LeaseRevoke { id, .. }
         | Request::LeaseTimeToLive { id, .. } => vec![*id],
-        Request::LeaseKeepAlive { ids } => ids.clone(),
+        Request::LeaseKeepAlive { ids } | Request::CheckedKeepAlive { ids, .. } => ids.clone(),
         Request::Put(put) if put.lease != 0 => vec![LeaseId(put.lease)],
         _ => Vec::new(),
     }
@@ -159,7 +159,7 @@ impl Checker {
                     // The leader confirms, but the member does not wait for its entries.
                     Request::ConfirmPermit => self.is_alone,
                     // As in etcd, the leader renews, but the header is the member's own.
-                    Request::LeaseKeepAlive { .. } => self.is_alone,
+                    request if request.is_renewal() => self.is_alone,
                     _ => true,
                 };
                 if is_fresh && reply.revision < recorded.floor {
@@ -213,7 +213,7 @@ impl Checker {
                     self.leases.lives(lease, *ttl_s, *when);
                     continue;
                 }
-                (Request::LeaseKeepAlive { .. }, Ok(ReplyBody::Ttls(ttls_s))) => {
+                (_, Ok(ReplyBody::Ttls(ttls_s))) => {
                     if ttls_s[at] > 0 {
                         self.leases.lives(lease, ttls_s[at], *when);
                         continue;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::ROOT;
+use cored_store::auth::{ForbiddenKeys, ROOT};
 use cored_store::tenants::{Kind, Limit};
-use cored_store::types::LeaseId;
+use cored_store::types::{KeyRange, LeaseId};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
@@ -297,7 +297,16 @@ fn grant(random: &mut Random, ttls: u64) -> Request {
 
 /// Renews one to three leases, possibly with duplicates.
 fn keep_alive(random: &mut Random) -> Request {
-    Request::LeaseKeepAlive { ids: (0..1 + random.below(3)).map(|_| lease(random)).collect() }
+    let ids = (0..1 + random.below(3)).map(|_| lease(random)).collect();
+    if random.coin() {
+        return Request::LeaseKeepAlive { ids };
+    }
+    // As for a user who may write all keys that clients use.
+    let ranges = vec![KeyRange::single(b"forbidden")];
+    Request::CheckedKeepAlive {
+        ids,
+        forbidden: Arc::new(ForbiddenKeys { ranges, ..Default::default() }),
+    }
 }
 
 fn about_the_past(random: &mut Random, latest: i64) -> Request {

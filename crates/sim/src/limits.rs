@@ -10,13 +10,12 @@ use super::draws::Draws;
 
 /// Limits low enough that watchers fall behind after a few events, and catch up in small steps.
 const HUB: HubConfig = HubConfig {
-    watchers_max: 4000,
     cluster_id: 1,
     member_id: 1,
     max_request_bytes: 3 << 19,
     progress_notify_ms: 500,
-    waiting_bytes_max: 400,
-    responses_bytes_max: 1000,
+    unread_bytes: 400,
+    reads_max: 1,
     history_bytes: 200,
 };
 
@@ -50,16 +49,8 @@ impl Sizes {
     pub(super) fn draw(draws: &mut Draws, cores_max: u16) -> Sizes {
         let real = HubConfig::default();
         let hub = HubConfig {
-            waiting_bytes_max: limit(
-                draws,
-                "watch_waiting_bytes",
-                [400, 4000, real.waiting_bytes_max],
-            ),
-            responses_bytes_max: limit(
-                draws,
-                "watch_responses_bytes",
-                [1000, 10_000, real.responses_bytes_max],
-            ),
+            unread_bytes: limit(draws, "watch_unread_bytes", [100, 1000, real.unread_bytes]),
+            reads_max: limit(draws, "watch_reads", [1, 3, real.reads_max]),
             history_bytes: limit(draws, "watch_history_bytes", [200, 2000, real.history_bytes]),
             ..HUB
         };
@@ -164,11 +155,6 @@ impl Sizes {
 
     pub(super) fn draw_cores(self, random: &mut Random) -> u16 {
         self.cores_min + random.below(u64::from(self.cores_max - self.cores_min) + 1) as u16
-    }
-
-    /// Whether the watchers can use up the member's memory for responses.
-    pub(super) fn limits_watch_responses(self) -> bool {
-        self.hub.responses_bytes_max < HubConfig::default().responses_bytes_max
     }
 
     /// Whether the clients can fill a lane, which then rejects their writes.

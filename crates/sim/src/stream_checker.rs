@@ -100,6 +100,11 @@ impl StreamChecker {
         Ok(())
     }
 
+    /// Whether a watcher was created without a start revision.
+    pub(super) fn has_started_live(&self, watch_id: i64) -> bool {
+        self.watchers.get(&watch_id).is_some_and(|it| it.start() == Revision::ZERO)
+    }
+
     fn on_created(&mut self, response: &pb::WatchResponse, at: Revision) -> Result<(), Violation> {
         let (expected_id, create) = match self.requests.front() {
             Some(StreamRequest::Rejected) => (NO_WATCH_ID, None),

@@ -83,7 +83,10 @@ impl Window<'_> {
                 ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, .. }),
             ) => self.points.iter().any(|point| has(&point.control, id) == (*ttl_s >= 0)),
             // An expired lease cannot be renewed, even before its revocation is logged.
-            (Request::LeaseKeepAlive { ids }, ReplyBody::Ttls(ttls_s)) => {
+            (
+                Request::LeaseKeepAlive { ids } | Request::CheckedKeepAlive { ids, .. },
+                ReplyBody::Ttls(ttls_s),
+            ) => {
                 let mut renewed = ids.iter().zip(ttls_s).filter(|(_, ttl_s)| **ttl_s > 0);
                 // A lease that has lost some of its keys has a TTL of 0.
                 renewed.all(|(id, ttl_s)| {

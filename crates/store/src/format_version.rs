@@ -29,7 +29,7 @@ pub const RECORDS: Formats = &[(V0_6, 25), (V0_7, 26)];
 pub const MESSAGES: Formats = &[(V0_6, 16)];
 
 /// Request tags in peer messages.
-pub const REQUESTS: Formats = &[(V0_6, 28)];
+pub const REQUESTS: Formats = &[(V0_6, 28), (V0_7, 29)];
 
 /// Reply tags in peer messages.
 pub const REPLIES: Formats = &[(V0_6, 13)];

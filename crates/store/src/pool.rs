@@ -24,6 +24,13 @@ use std::task::Waker;
 /// What all cores together have not published is at most this fraction (1/n) of a budget.
 const UNPUBLISHED_SHARE: usize = 16;
 
+/// An owner may hold this fraction (1/n) of a budget even if others have used it up. The member then
+/// closes the largest connections, instead of rejecting the calls of small ones.
+const GUARANTEED_SHARE: usize = 64;
+
+/// Beyond that, [spare](Account::spare) amounts never come from the last part (1/n) of a budget.
+const ESSENTIAL_SHARE: usize = 4;
+
 /// A resource that the cores of a member share. Clones refer to the same budget.
 #[derive(Clone, Debug, Default)]
 pub struct Budget(Arc<Published>);
@@ -269,57 +276,36 @@ impl Account {
         }
     }
 
-    /// How much of the pool must be free for the connection's total to grow by `more`, and its
-    /// owner's total by `owner_more`. A connection may hold twice as much as is free, and an owner
-    /// three times as much.
-    #[inline]
-    fn needs(&self, more: usize, owner_more: usize) -> usize {
-        more.max((self.held() + more) / 2).max((self.held_by_owner() + owner_more) / 3)
-    }
-
     /// Whether `more` is within the share.
-    pub fn has_room(&self, more: usize) -> bool {
-        self.needs(more, more) <= self.pool.free()
-    }
-
-    /// Like [`Account::has_room`], but also true if nothing is held. Whoever waits for this therefore
-    /// gets even more than the pool's size, alone.
-    pub fn may_proceed(&self, more: usize) -> bool {
-        self.has_room(more) || self.pool.held() == 0
-    }
-
-    pub fn pool_size(&self) -> usize {
-        self.pool.size()
-    }
-
-    /// Takes `more`. Returns false instead if that would exceed the share.
-    pub fn try_add(&self, more: usize) -> bool {
-        let fits = self.has_room(more);
-        if fits {
-            self.change(0, more);
-        }
-        fits
-    }
-
-    /// How much of the pool must be free before this connection may take `more`. This is for
-    /// callers that wait instead of failing. `promised` is the amount set aside for those of the
-    /// owner's connections that have already waited long, so that they are served first.
-    ///
-    /// Connections that wait take whatever becomes free, which could starve a new connection. Two
-    /// more rules prevent that. A connection may always hold up to `small`. A connection that
-    /// already holds more than `small` needs a further eighth of the pool to be free.
     #[inline]
-    pub fn needs_to_proceed(&self, more: usize, promised: usize, small: usize) -> usize {
-        if self.held() + more <= small {
-            return 0;
-        }
-        let for_newcomers = if self.held() <= small { 0 } else { self.pool.size() / 8 };
-        // `needs` divides the owner's total by 3. Multiply `promised` by 3, so that it counts in
-        // full.
-        self.needs(more, more + 3 * promised) + for_newcomers
+    pub fn has_room(&self, more: usize) -> bool {
+        let needed = more.max((self.held() + more) / 2).max((self.held_by_owner() + more) / 3);
+        needed <= self.pool.free()
     }
 
-    /// Creates a charge of 0, which [`Charge::resize`] can increase.
+    /// For a caller that otherwise waits. An owner that holds nothing may take any amount as long as
+    /// something is free, so small requests cannot starve a large one.
+    #[inline]
+    pub fn may_proceed(&self, more: usize) -> bool {
+        self.has_room(more) || self.held_by_owner() == 0 && self.pool.free() > 0
+    }
+
+    /// For a caller that otherwise fails.
+    pub fn may_hold(&self, more: usize) -> bool {
+        self.held_by_owner() + more <= self.pool.size() / GUARANTEED_SHARE || self.has_room(more)
+    }
+
+    /// How much more the connection may take for something that it can do without. That leaves room
+    /// for what it cannot do without, and for others. Half of its owner's guarantee is always spare.
+    pub fn spare(&self) -> usize {
+        let free = self.pool.free().saturating_sub(self.pool.size() / ESSENTIAL_SHARE);
+        let of_connection = free.saturating_sub(self.held()) / 2;
+        let of_owner = (2 * free).saturating_sub(self.held_by_owner()) / 3;
+        let guaranteed = self.pool.size() / GUARANTEED_SHARE / 2;
+        of_connection.min(of_owner).max(guaranteed.saturating_sub(self.held_by_owner()))
+    }
+
+    /// Creates a charge of 0.
     pub fn charge(self: &Rc<Account>) -> Charge {
         Charge { account: Rc::clone(self), amount: 0 }
     }
@@ -333,6 +319,10 @@ impl Drop for Account {
 }
 
 impl Charge {
+    pub fn account(&self) -> &Account {
+        &self.account
+    }
+
     pub fn amount(&self) -> usize {
         self.amount
     }
@@ -345,16 +335,6 @@ impl Charge {
             self.amount = amount;
         }
     }
-
-    /// Changes the charge to `amount`. Returns false instead if that would exceed the share.
-    #[inline]
-    pub fn resize(&mut self, amount: usize) -> bool {
-        let fits = amount <= self.amount || self.account.has_room(amount - self.amount);
-        if fits {
-            self.set(amount);
-        }
-        fits
-    }
 }
 
 impl Drop for Charge {
@@ -366,6 +346,28 @@ impl Drop for Charge {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Account {
+        fn try_add(&self, more: usize) -> bool {
+            let fits = self.has_room(more);
+            if fits {
+                self.change(0, more);
+            }
+            fits
+        }
+    }
+
+    #[test]
+    fn spare_amounts_leave_room_for_every_connection() {
+        let pool = Pool::new(&Budget::new(1 << 20, 1));
+        let accounts: Vec<Account> = (0..10).map(|owner| pool.account(owner)).collect();
+        for account in &accounts {
+            assert!(account.spare() >= 1 << 13);
+            account.change(0, account.spare());
+        }
+        assert_eq!(accounts[0].held(), 3 << 17);
+        assert!(accounts.iter().all(|account| account.spare() == 0 && account.has_room(1000)));
+    }
 
     #[test]
     fn a_pool_forgets_an_owner_with_its_last_account() {
@@ -402,10 +404,10 @@ mod tests {
                 self.0.store(true, SeqCst);
             }
         }
-        let budget = Budget::new(1000, 2);
+        let budget = Budget::new(1024, 2);
         let [one, other] = [(); 2].map(|()| Pool::new(&budget));
         let holder = one.account(1);
-        assert!(holder.try_add(900));
+        holder.change(0, 1024);
         let is_woken = Arc::new(Flag(AtomicBool::new(false)));
         other.wake_on_release(&Waker::from(Arc::clone(&is_woken)));
         assert!(!other.account(2).may_proceed(5000));

@@ -1,8 +1,10 @@
 //! A low-level gRPC client. Tests control every part of a request, so they can send invalid ones.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use std::net::Ipv4Addr;
+
+use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use prost::Message;
-use tokio::net::TcpStream;
+use tokio::net::TcpSocket;
 
 use super::TIMEOUT;
 
@@ -88,6 +90,76 @@ pub fn call(port: u16, request: &Request<'_>) -> Reply {
     })
 }
 
+pub type Connection = h2::client::SendRequest<Bytes>;
+
+/// A call whose responses are read only on request.
+pub struct Stream {
+    pub requests: h2::SendStream<Bytes>,
+    response: Option<h2::client::ResponseFuture>,
+    body: Option<h2::RecvStream>,
+    received: BytesMut,
+}
+
+impl Stream {
+    /// `path` is a method such as `Watch/Watch`.
+    pub async fn open(connection: &Connection, path: &str) -> Stream {
+        Stream::open_with(connection, path, &[]).await
+    }
+
+    pub async fn open_with(
+        connection: &Connection,
+        path: &str,
+        metadata: &[(&str, &str)],
+    ) -> Stream {
+        let mut head = http::Request::post(format!("http://x/etcdserverpb.{path}"));
+        for (name, value) in [("content-type", "application/grpc")].iter().chain(metadata) {
+            head = head.header(*name, *value);
+        }
+        let mut connection = connection.clone().ready().await.unwrap();
+        let (response, requests) = connection.send_request(head.body(()).unwrap(), false).unwrap();
+        Stream { requests, response: Some(response), body: None, received: BytesMut::new() }
+    }
+
+    pub fn send(&mut self, request: &impl Message) {
+        self.requests.send_data(frame(0, &request.encode_to_vec()), false).unwrap();
+    }
+
+    /// Receives until `bytes` are buffered. Fails with the stream's `grpc-message` if it ends first.
+    pub async fn receive(&mut self, bytes: usize) -> Result<(), String> {
+        let receive = async {
+            if let Some(response) = self.response.take() {
+                let (head, body) = response.await.unwrap().into_parts();
+                assert_eq!(head.headers.get("grpc-message"), None);
+                self.body = Some(body);
+            }
+            let body = self.body.as_mut().unwrap();
+            while self.received.len() < bytes {
+                let Some(chunk) = body.data().await else {
+                    let mut reply = Reply::default();
+                    reply.read_headers(&body.trailers().await.unwrap().unwrap());
+                    return Err(reply.text);
+                };
+                self.received.extend_from_slice(chunk.as_ref().unwrap());
+                body.flow_control().release_capacity(chunk.unwrap().len()).unwrap();
+            }
+            Ok(())
+        };
+        tokio::time::timeout(TIMEOUT, receive).await.expect("more arrives")
+    }
+
+    pub async fn try_next<A: Message + Default>(&mut self) -> Result<A, String> {
+        self.receive(5).await?;
+        let len = u32::from_be_bytes(self.received[1..5].try_into().unwrap()) as usize;
+        self.receive(5 + len).await?;
+        self.received.advance(5);
+        Ok(A::decode(self.received.split_to(len).freeze()).expect("a response of this type"))
+    }
+
+    pub async fn next<A: Message + Default>(&mut self) -> A {
+        self.try_next().await.expect("the stream stays open")
+    }
+}
+
 /// Connects and spawns the task that drives the connection.
 pub async fn connect(port: u16) -> Result<h2::client::SendRequest<Bytes>, h2::Error> {
     connect_with_window(port, 16 << 20).await
@@ -98,11 +170,19 @@ pub async fn connect_with_window(
     port: u16,
     bytes: u32,
 ) -> Result<h2::client::SendRequest<Bytes>, h2::Error> {
-    let socket = TcpStream::connect(("127.0.0.1", port)).await.expect("the server accepts");
+    connect_from(Ipv4Addr::LOCALHOST, port, bytes).await
+}
+
+/// Like [`connect_with_window`], from a loopback address. Members tell clients apart by those.
+pub async fn connect_from(from: Ipv4Addr, port: u16, bytes: u32) -> Result<Connection, h2::Error> {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind((from, 0).into()).expect("a loopback address");
+    let socket = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await;
+    let socket = socket.expect("the server accepts");
     socket.set_nodelay(true).expect("a socket has options");
     let (send, connection) = h2::client::Builder::new()
         .initial_window_size(bytes)
-        .initial_connection_window_size(64 << 20)
+        .initial_connection_window_size(1 << 30)
         .handshake(socket)
         .await?;
     let mut connection = Box::pin(connection);

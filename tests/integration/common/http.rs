@@ -185,4 +185,13 @@ impl Lines {
         }
         Ok(None)
     }
+
+    /// The next message, which is too large for the server to send in one chunk.
+    pub fn next_large(&mut self) -> Value {
+        let mut line = Vec::new();
+        while !line.ends_with(b"\n") {
+            line.extend(self.http.chunk().expect("connected").expect("a chunk"));
+        }
+        serde_json::from_slice(&line).expect("one message in a line")
+    }
 }

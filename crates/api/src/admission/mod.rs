@@ -29,7 +29,7 @@ use crate::auth::authorize::Credential;
 use crate::call::Call;
 use crate::methods::{Access, Handler, Place, Size, properties};
 use crate::shares::Charge;
-use crate::shares::request_memory::UNCHARGED_BYTES;
+use crate::shares::memory::UNCHARGED_BYTES;
 use crate::status::{Code, Status};
 use crate::stream::{self, Responses};
 use crate::trace::{self, Trace};
@@ -302,7 +302,7 @@ impl Api {
         };
         let served = future::or(served, disconnected);
         if call.requires_leader {
-            future::or(served, self.fail_when_leaderless()).await
+            future::or(served, self.fail_when_leaderless(call.method)).await
         } else {
             served.await
         }
@@ -313,20 +313,26 @@ impl Api {
         self.followed().is_some() && properties(method).place != Place::Local
     }
 
-    fn require_leader(&self, caller: &Caller) -> Result<(), Status> {
-        match self.settings.leader.id() {
-            None if caller.requires_leader => Err(Status::NO_LEADER),
-            _ => Ok(()),
+    fn require_leader(&self, call: &Call) -> Result<(), Status> {
+        if call.requires_leader && !self.has_leader_for(call.method) {
+            return Err(Status::NO_LEADER);
         }
+        Ok(())
+    }
+
+    /// A member that does not follow its leader's log can still pass on renewals.
+    fn has_leader_for(&self, method: Method) -> bool {
+        let leader = &self.settings.leader;
+        leader.id().is_some() && (!leader.is_behind() || method == Method::LeaseKeepAlive)
     }
 
     /// Fails after [`LEADERLESS_TIMEOUTS`] without a leader, so that the client can try another
     /// member.
-    async fn fail_when_leaderless(&self) -> Result<(), Status> {
+    async fn fail_when_leaderless(&self, method: Method) -> Result<(), Status> {
         let mut timeouts = 0;
         while timeouts < LEADERLESS_TIMEOUTS {
             (self.settings.sleep)(self.settings.election).await;
-            timeouts = if self.settings.leader.id().is_some() { 0 } else { timeouts + 1 };
+            timeouts = if self.has_leader_for(method) { 0 } else { timeouts + 1 };
         }
         Err(Status::NO_LEADER)
     }

@@ -26,7 +26,7 @@ use prost::Message as _;
 
 use crate::call::Call;
 use crate::methods::{Effect, Handler, Place, properties};
-use crate::shares::request_memory::UNCHARGED_BYTES;
+use crate::shares::memory::UNCHARGED_BYTES;
 use crate::status::{Code, FENCED, Status};
 use crate::stream::{Requests, Responses};
 use crate::upstream::{STREAM_MESSAGE_BYTES, STREAM_WINDOW_BYTES, StreamEvent, Upstream};

@@ -21,8 +21,9 @@ use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 use crate::ranges::reader::{RangeSummary, Reader};
 use crate::ranges::sorted::{Sorter, WINDOW_BYTES_MIN};
 use crate::request_queue::RequestQueue;
-use crate::shares::response_memory::{Account, Reservation};
+use crate::shares::memory::{Account, Reservation};
 use crate::status::Status;
+use crate::stream::Window;
 
 /// If a range's encoded rows total at least this many bytes, the response header is appended to
 /// them instead of prepended. That avoids copying the rows, which would dominate the cost of a
@@ -61,8 +62,11 @@ impl Response {
 pub struct LargeResponse {
     pub len_bytes: u32,
     /// Chunks end after a field (at any depth) or after an embedded message's length prefix, never
-    /// inside a row. The items of a repeated field are contiguous. An error terminates the stream.
+    /// inside a row, unless [`Window::allow_any_cut`] is called. The items of a repeated field are
+    /// contiguous. An error terminates the stream.
     pub chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
+    /// The next chunk may be asked for only once the previous one has been sent.
+    pub window: Window,
 }
 
 impl fmt::Debug for LargeResponse {
@@ -77,6 +81,8 @@ pub(crate) struct Rows {
     rest: Remainder,
     /// Replaces `rest` for a sorted range, once the first pass is done.
     sorter: Option<Sorter>,
+    /// How far the last chunk is from the end of its rows.
+    unfinished_bytes: usize,
 }
 
 #[derive(Clone)]
@@ -85,6 +91,8 @@ struct Remainder {
     keys: Option<KeyRange>,
     /// Rows left until the limit.
     rows: usize,
+    /// How much of their encoding has been sent.
+    sent_bytes: usize,
 }
 
 impl Rows {
@@ -110,7 +118,21 @@ impl Rows {
         };
         let keys = Some(KeyRange::from_request(&request.key, &request.range_end));
         let reader = Reader::new(queue, range, held);
-        Rows { reader, rest: Remainder { keys, rows }, sorter: None }
+        let rest = Remainder { keys, rows, sent_bytes: 0 };
+        Rows { reader, rest, sorter: None, unfinished_bytes: 0 }
+    }
+
+    /// Call after the first pass. From now on the rows are read as the client accepts them, and no
+    /// memory is held in between. Only the sorter's rows stay, because finding them takes a whole pass.
+    pub(crate) fn follow(&mut self, window: &Window) {
+        let held = std::mem::take(&mut self.reader.held);
+        if needs_sorting(self.reader.request()) {
+            let bytes = held.bytes();
+            self.reader.held = held.start_sending(bytes);
+        } else {
+            self.reader.held = held.start_sending(0);
+            self.reader.window = Some(window.clone());
+        }
     }
 
     pub(crate) fn into_held(self) -> Reservation {
@@ -173,20 +195,57 @@ impl Rows {
         Ok(measured)
     }
 
+    /// The next whole rows.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        self.next_chunk(false).await
+    }
+
+    /// How many bytes the next chunks must add to the last one to complete its rows.
+    pub(crate) fn unfinished_bytes(&self) -> usize {
+        self.unfinished_bytes
+    }
+
+    /// If it `may_cut`, a chunk ends inside a row for which its connection has no memory. The rest of
+    /// that row is read again.
+    pub(crate) async fn next_chunk(&mut self, may_cut: bool) -> Result<Option<Bytes>, Status> {
         if self.sorter.is_none() && needs_sorting(self.reader.request()) {
             self.measure_sorted(false).await?;
         }
         if let Some(sorter) = &mut self.sorter {
             return Ok(sorter.next(&mut self.reader).await?.map(BytesMut::freeze));
         }
-        let rest = &mut self.rest;
+        let Rows { reader, rest, unfinished_bytes, .. } = self;
         while rest.rows > 0 && rest.keys.is_some() {
-            let sliced = self.reader.slice(&mut rest.keys, rest.rows, SliceOutput::Encoded).await?;
+            let before = rest.clone();
+            let sliced = reader.slice(&mut rest.keys, rest.rows, SliceOutput::Encoded).await?;
+            let mut kvs = sliced.kvs;
             rest.rows -= sliced.rows;
-            if !sliced.kvs.is_empty() {
-                return Ok(Some(sliced.kvs.freeze()));
+            rest.sent_bytes = before.sent_bytes.saturating_sub(kvs.len());
+            if kvs.len() <= before.sent_bytes {
+                continue;
             }
+            if reader.window.is_some() {
+                let bytes_max = reader.held.account().chunk_bytes_max();
+                let is_cut = before.sent_bytes > 0 || *unfinished_bytes > 0;
+                if may_cut && (is_cut || kvs.capacity() > bytes_max) {
+                    let unsent = &kvs[before.sent_bytes..];
+                    if *unfinished_bytes == 0 {
+                        *unfinished_bytes = unsent.len();
+                    }
+                    let len = unsent.len().min(*unfinished_bytes).min(bytes_max);
+                    *unfinished_bytes -= len;
+                    if len < unsent.len() {
+                        *rest = Remainder { sent_bytes: before.sent_bytes + len, ..before };
+                    }
+                    kvs = BytesMut::from(&unsent[..len]);
+                }
+                reader.held.start_sending_chunk(kvs.capacity());
+            }
+            reader.held.received(kvs.len());
+            return Ok(Some(kvs.freeze()));
+        }
+        if reader.window.is_some() {
+            reader.held.start_sending_chunk(0);
         }
         Ok(None)
     }
@@ -202,16 +261,19 @@ impl Rows {
         if len_bytes > MESSAGE_BYTES_MAX as u64 {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
+        let window = Window::default();
+        self.follow(&window);
         let rows = stream::try_unfold(self, |mut rows| async move {
-            Ok::<_, Status>(rows.next().await?.map(|chunk| (chunk, rows)))
+            let may_cut = rows.reader.window.as_ref().is_some_and(Window::allows_any_cut);
+            Ok::<_, Status>(rows.next_chunk(may_cut).await?.map(|chunk| (chunk, rows)))
         });
         let chunks = Box::pin(stream::once(Ok(head)).chain(rows));
-        Ok(Response::Large(LargeResponse { len_bytes: len_bytes as u32, chunks }))
+        Ok(Response::Large(LargeResponse { len_bytes: len_bytes as u32, chunks, window }))
     }
 }
 
 /// Whether the request can return several rows in an order other than ascending by key.
-fn needs_sorting(request: &pb::RangeRequest) -> bool {
+pub(super) fn needs_sorting(request: &pb::RangeRequest) -> bool {
     txn::is_sorted(request) && !request.count_only && !request.range_end.is_empty()
 }
 

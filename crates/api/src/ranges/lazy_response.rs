@@ -12,11 +12,12 @@ use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::stream;
 use prost::encoding::{WireType, decode_varint, encode_varint};
 
-use crate::ranges::large::{LargeResponse, Response, Rows, range_response};
+use crate::ranges::large::{LargeResponse, Response, Rows, needs_sorting, range_response};
 use crate::ranges::reader::RangeSummary;
 use crate::request_queue::RequestQueue;
-use crate::shares::response_memory::Reservation;
+use crate::shares::memory::Reservation;
 use crate::status::Status;
+use crate::stream::Window;
 
 /// Rows that were already read are buffered up to this size. Responses up to this size are sent in
 /// one chunk.
@@ -124,17 +125,42 @@ impl Parts {
         queue: &Rc<RequestQueue>,
         held: Reservation,
     ) -> Result<Response, Status> {
-        let Parts { parts, len_bytes, .. } = self;
+        let Parts { parts, len_bytes, kept_bytes } = self;
         if len_bytes > MESSAGE_BYTES_MAX as u64 {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
-        let mut reader = PartReader { queue: Rc::clone(queue), parts, rows: None, held };
+        let mut reader = PartReader {
+            queue: Rc::clone(queue),
+            parts,
+            rows: None,
+            held,
+            kept: Reservation::default(),
+            window: None,
+        };
         if len_bytes > KEPT_BYTES_MAX as u64 {
+            let window = Window::default();
+            let is_sorted =
+                |part: &Part| matches!(part, Part::Rows(_, range) if needs_sorting(&range.request));
+            let account = reader.held.account().clone();
+            if kept_bytes <= account.chunk_bytes_max() && !reader.parts.iter().any(is_sorted) {
+                reader.held = reader.held.start_sending(0);
+                reader.kept = account.reserve(0).await;
+                reader.kept.start_sending_chunk(kept_bytes);
+                reader.window = Some(window.clone());
+            } else {
+                // What holds memory of the pool must not wait for more, so it keeps that for its slices.
+                let held_bytes = kept_bytes + reader.held.bytes();
+                reader.held = reader.held.start_sending(held_bytes);
+            }
             let chunks = stream::try_unfold(reader, |mut reader| async move {
                 Ok::<_, Status>(reader.next().await?.map(|chunk| (chunk, reader)))
             });
             let len_bytes = len_bytes as u32;
-            return Ok(Response::Large(LargeResponse { len_bytes, chunks: Box::pin(chunks) }));
+            return Ok(Response::Large(LargeResponse {
+                len_bytes,
+                chunks: Box::pin(chunks),
+                window,
+            }));
         }
         let mut message = BytesMut::with_capacity(len_bytes as usize);
         while let Some(chunk) = reader.next().await? {
@@ -150,25 +176,35 @@ struct PartReader {
     /// The rows being sent, and their field key. `held` is moved into them until they are done.
     rows: Option<(u8, Rows)>,
     held: Reservation,
+    /// The memory of the parts that are bytes, unless `held` includes that.
+    kept: Reservation,
+    /// See [`Rows::follow`].
+    window: Option<Window>,
 }
 
 impl PartReader {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some((key, rows)) = &mut self.rows {
-                if let Some(chunk) = rows.next().await? {
+                let may_cut =
+                    *key == KVS && self.window.as_ref().is_some_and(Window::allows_any_cut);
+                if let Some(chunk) = rows.next_chunk(may_cut).await? {
                     return Ok(Some(if *key == KVS { chunk } else { with_key(chunk, *key) }));
                 }
                 self.held = self.rows.take().expect("just seen").1.into_held();
             }
             match self.parts.pop_front() {
                 Some(Part::Bytes(bytes)) => {
-                    self.held.record_progress();
+                    self.held.received(bytes.len());
                     return Ok(Some(bytes));
                 }
                 Some(Part::Rows(key, range)) => {
                     let held = std::mem::take(&mut self.held);
-                    self.rows = Some((key, Rows::with(&self.queue, range, held)));
+                    let mut rows = Rows::with(&self.queue, range, held);
+                    if let Some(window) = &self.window {
+                        rows.follow(window);
+                    }
+                    self.rows = Some((key, rows));
                 }
                 None => return Ok(None),
             }

@@ -20,7 +20,7 @@ use prost::Message;
 
 use crate::ranges::large::{Response, Rows, range_response};
 use crate::ranges::lazy_response::{Parts, RESPONSE_RANGE};
-use crate::shares::response_memory::Reservation;
+use crate::shares::memory::Reservation;
 use crate::status::Status;
 use crate::{Api, encode};
 

@@ -3,14 +3,17 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use cored_engine::request::{Error, LargeRange, Slice, SliceOutput, SliceReply};
+use cored_engine::request::{
+    Error, LargeRange, ReadLimits, SLICE_BYTES, Slice, SliceOutput, SliceReply,
+};
 use cored_proto::etcdserverpb as pb;
 use cored_store::txn::{self, TxnError};
 use cored_store::types::KeyRange;
 
 use crate::request_queue::RequestQueue;
-use crate::shares::response_memory::Reservation;
+use crate::shares::memory::Reservation;
 use crate::status::{PIN_REVOKED, Status};
+use crate::stream::Window;
 
 /// Memory reserved for a range once the engine reports an unusually large row in it. The size
 /// limits a core to sending five such ranges at a time.
@@ -24,7 +27,10 @@ pub(crate) struct Reader {
     queue: Rc<RequestQueue>,
     pub(super) range: LargeRange,
     pub(crate) held: Reservation,
-    /// Whether `held` has grown to [`LARGE_ROW_RESERVATION_BYTES`].
+    /// If set, the reader is only a cursor. It reserves memory for each slice, and reads as much as
+    /// the client accepts.
+    pub(super) window: Option<Window>,
+    /// Whether slices need [`LARGE_ROW_RESERVATION_BYTES`].
     allows_large_rows: bool,
     began: Instant,
 }
@@ -42,6 +48,7 @@ impl Reader {
             queue: Rc::clone(queue),
             range,
             held,
+            window: None,
             allows_large_rows: false,
             began: Instant::now(),
         }
@@ -64,10 +71,23 @@ impl Reader {
         if self.began.elapsed() > RECEIVE_TIMEOUT {
             return Err(Status::TIMEOUT);
         }
-        self.held.record_progress();
+        let mut bytes_max = SLICE_BYTES;
+        if let Some(window) = &self.window {
+            // The previous slice has been sent.
+            let account = std::mem::take(&mut self.held).account().clone();
+            let bytes = if self.allows_large_rows {
+                LARGE_ROW_RESERVATION_BYTES
+            } else {
+                ReadLimits::RANGE.bytes
+            };
+            // Slices need no quorum.
+            self.held = account.reserve_for(true, bytes).await;
+            bytes_max = bytes_max.min(account.chunk_bytes(window.bytes()));
+        }
         let end = keys.end.clone();
         let slice = Slice {
             rows_max,
+            bytes_max,
             output,
             allows_large_rows: self.allows_large_rows,
             ..self.range.slice(keys)

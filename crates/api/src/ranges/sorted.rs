@@ -20,8 +20,8 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
-use cored_engine::request::{Error, SliceOutput, SortBounds};
-use cored_engine::shard::{SLICE_BYTES, encode_kvs};
+use cored_engine::request::{Error, SLICE_BYTES, SliceOutput, SortBounds};
+use cored_engine::shard::encode_kvs;
 use cored_proto::mvccpb::KeyValue;
 use cored_store::txn::{ROW_BYTES, RowOrder, row_bytes, version_of};
 use cored_store::types::KeyRange;
@@ -120,7 +120,6 @@ impl Sorter {
             // Don't let a fast client drain the whole window in one turn.
             futures_lite::future::yield_now().await;
         }
-        reader.held.record_progress();
         let mut kvs = BytesMut::new();
         while kvs.len() < SLICE_BYTES
             && let Some(Row { mut kv, .. }) = self.window.pop_first()
@@ -130,6 +129,7 @@ impl Sorter {
             }
             encode_kvs(&[kv], &mut kvs);
         }
+        reader.held.received(kvs.len());
         Ok(Some(kvs))
     }
 

@@ -12,7 +12,7 @@ use cored_store::txn::Allowance;
 use cored_store::types::Revision;
 
 use super::{RequestQueue, Slot, State};
-use crate::shares::response_memory::Reservation;
+use crate::shares::memory::Reservation;
 use crate::trace::{self, RequestTrace};
 
 /// The engine's reply, with the memory that was reserved for the response.

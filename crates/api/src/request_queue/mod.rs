@@ -16,20 +16,21 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use cored_engine::request::{Error, Reply, Request, RequestId, TypedRequest};
+use cored_engine::request::{Error, Needs, Reply, Request, RequestId, TypedRequest};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{IssuedToken, Permit, Store};
 use cored_store::tenants::Tenants;
 use cored_store::types::Revision;
-use cored_store::watch::{MessageRun, StreamError, StreamId, SuspendedStream, WatchInput};
+use cored_store::watch::{
+    Connection, MessageRun, StreamError, StreamId, SuspendedStream, WatchInput,
+};
 use prost::Message;
 
 use crate::shares::Ticket;
-use crate::shares::response_memory::{Account, Reservation};
+use crate::shares::memory::{Account, Reservation};
 use crate::trace::{self, RequestTrace};
 use costly::CostlyRequests;
 use renewals::{Batch, OpenBatch};
-use watch_stream::UnreadEvents;
 
 pub use in_flight::Completions;
 pub(crate) use in_flight::{InFlight, Replied};
@@ -38,11 +39,8 @@ pub use view::EngineView;
 pub use watch_stream::WatchStream;
 
 /// Maximum in-flight requests per core. Further ones fail with "too many requests", as in etcd.
+/// Renewals are exempt, because a stream has only one at a time.
 pub const IN_FLIGHT_MAX: usize = 50_000;
-
-/// Watch responses that clients have received may go unreported until the next turn up to this
-/// total, which is negligible for the hub's limits. An event then needs no second turn.
-const UNREPORTED_BYTES_MAX: usize = 64 << 10;
 
 /// While this many watch inputs wait for the engine, each stream may add only one request.
 const WATCH_BATCH_MAX: usize = 512;
@@ -100,7 +98,6 @@ enum State {
 #[derive(Debug, Default)]
 struct ResponseQueue {
     responses: VecDeque<MessageRun>,
-    unread: UnreadEvents,
     /// If set, the stream fails after `responses`.
     error: Option<StreamError>,
     /// Set once the hub has suspended the stream.
@@ -159,9 +156,8 @@ pub struct RequestQueue {
     /// Counts the times that watch inputs were taken.
     watch_batch: Cell<u64>,
     blocked_streams: RefCell<foldhash::HashMap<StreamId, Waker>>,
-    /// See [`UNREPORTED_BYTES_MAX`].
+    /// Inputs that can wait for the next turn; see [`WatchStream::sent`].
     unreported: RefCell<Vec<(StreamId, WatchInput)>>,
-    unreported_bytes: Cell<usize>,
     /// Whether this core can serve clients. Until then, watch streams do not read requests.
     is_open: Cell<bool>,
     /// Set on shutdown. All later requests fail with this error.
@@ -319,9 +315,20 @@ impl RequestQueue {
         held: Reservation,
         ticket: Ticket,
     ) -> Result<InFlight, Error> {
-        self.check_capacity()?;
-        let id = RequestId { number: self.number(), permit, allowance: held.allowance };
         let needs = request.needs();
+        self.check_open()?;
+        if self.in_flight() >= IN_FLIGHT_MAX && !request.is_renewal() {
+            return Err(Error::TooManyRequests);
+        }
+        // The reply would wait for entries until it times out.
+        if self.view.borrow().is_behind
+            && needs != Needs::Nothing
+            && !request.is_renewal()
+            && request != Request::ConfirmPermit
+        {
+            return Err(Error::NoLeader);
+        }
+        let id = RequestId { number: self.number(), permit, allowance: held.allowance };
         trace::request(RequestTrace { number: id.number, needs, revision: None });
         let slot = Slot { state: State::Waiting(None), held, _ticket: ticket };
         self.slots.borrow_mut().insert(id.number, slot);
@@ -342,22 +349,26 @@ impl RequestQueue {
         }
     }
 
-    fn check_capacity(&self) -> Result<(), Error> {
-        match self.closed.get() {
-            Some(error) => Err(error),
-            None if self.in_flight() >= IN_FLIGHT_MAX => Err(Error::TooManyRequests),
-            None => Ok(()),
-        }
+    #[inline]
+    fn check_open(&self) -> Result<(), Error> {
+        self.closed.get().map_or(Ok(()), Err)
     }
 
     /// Opens a watch stream for a connection.
     pub fn watch(self: &Rc<RequestQueue>, account: &Account) -> WatchStream {
-        let (client, owner) = account.share().map_or((0, 0), |it| (it.number(), it.owner_id()));
+        let connection = account.share().map_or_else(Connection::default, |share| {
+            let account = Rc::clone(&share.accounts.connections);
+            Connection::new(share.number(), share.owner_id(), Some(account))
+        });
         let id = StreamId(self.number());
-        let unread = UnreadEvents::new(account);
-        self.streams.borrow_mut().insert(id, ResponseQueue { unread, ..ResponseQueue::default() });
-        self.push(|inbox| inbox.watch.push((id, WatchInput::Open { client, owner })));
-        WatchStream { queue: Rc::clone(self), id, sent_in: Cell::new(None) }
+        self.streams.borrow_mut().insert(id, ResponseQueue::default());
+        self.push(|inbox| inbox.watch.push((id, WatchInput::Open(connection))));
+        WatchStream {
+            queue: Rc::clone(self),
+            id,
+            sent_in: Cell::new(None),
+            reported_in: Cell::new(None),
+        }
     }
 
     /// For the drive loop: ready if anything is queued. Otherwise registers `waker`.
@@ -388,7 +399,6 @@ impl RequestQueue {
         self.watch_batch.update(|batch| batch + 1);
         self.blocked_streams.borrow_mut().drain().for_each(|(_, waker)| waker.wake());
         inbox.watch.append(&mut self.unreported.borrow_mut());
-        self.unreported_bytes.set(0);
         inbox
     }
 
@@ -441,9 +451,7 @@ impl RequestQueue {
     /// For the drive loop: queues encoded `WatchResponse`s for a stream.
     pub fn deliver_watch(&self, id: StreamId, responses: MessageRun) {
         if let Some(queue) = self.streams.borrow_mut().get_mut(&id) {
-            queue.unread.add(responses.len_bytes());
             queue.responses.push_back(responses);
-            queue.unread.charge_queue(&queue.responses);
             if let Some(waker) = queue.waker.take() {
                 waker.wake();
             }

@@ -60,7 +60,7 @@ impl RequestQueue {
         leases: &[LeaseId],
         mut renewed: impl FnMut(Revision, LeaseId, i64),
     ) -> Result<(), Error> {
-        self.check_capacity()?;
+        self.check_open()?;
         let (batch, first) = self.join_batch(permit, leases);
         let call = BatchCall { queue: self, batch };
         let mut place = None;

@@ -30,6 +30,8 @@ pub struct EngineView {
     pub term: u64,
     /// 0 if no leader is known.
     pub leader_id: u64,
+    /// See [`Leader::is_behind`](cored_engine::order::Leader::is_behind).
+    pub is_behind: bool,
     /// Whether this cluster is a standby, which proxies calls to its source.
     pub follows: bool,
     pub source_record: Arc<SourceRecord>,
@@ -78,6 +80,7 @@ impl EngineView {
         }
         self.term = engine.term();
         self.leader_id = engine.leader_id();
+        self.is_behind = engine.order().leader().is_behind();
         self.follows = engine.is_standby();
         self.is_fenced = engine.control().alarms.is_fenced();
         self.is_joining = engine.is_joining();

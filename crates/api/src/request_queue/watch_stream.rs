@@ -8,11 +8,9 @@ use std::task::{Context, Poll};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Principal;
-use cored_store::watch::{MessageRun, StreamId, SuspendedStream, WatchInput};
+use cored_store::watch::{HubConfig, MessageRun, StreamId, SuspendedStream, WatchInput};
 
-use super::{RequestQueue, UNREPORTED_BYTES_MAX, WATCH_BATCH_MAX};
-use crate::shares::Charge;
-use crate::shares::response_memory::Account;
+use super::{RequestQueue, WATCH_BATCH_MAX};
 use crate::status::Status;
 use crate::stream::{KEPT_RUNS, register};
 
@@ -22,6 +20,8 @@ pub struct WatchStream {
     pub(super) id: StreamId,
     /// The latest batch of watch inputs that has a request of this stream.
     pub(super) sent_in: Cell<Option<u64>>,
+    /// The same for a report of sent responses.
+    pub(super) reported_in: Cell<Option<u64>>,
 }
 
 impl WatchStream {
@@ -87,7 +87,7 @@ impl WatchStream {
     }
 
     /// Continues a suspended stream in this new one. The transport has `sending_bytes` of earlier
-    /// responses, which must be reported as [received](WatchStream::received).
+    /// responses, which must be reported as [sent](WatchStream::sent).
     pub(crate) fn resume(
         &self,
         state: Box<SuspendedStream>,
@@ -95,12 +95,10 @@ impl WatchStream {
         sending_bytes: usize,
     ) {
         let unread_bytes =
-            sending_bytes + responses.iter().map(MessageRun::len_bytes).sum::<usize>();
+            sending_bytes + responses.iter().map(MessageRun::memory_bytes).sum::<usize>();
         let mut streams = self.queue.streams.borrow_mut();
         let queue = streams.get_mut(&self.id).expect("open until it is dropped");
-        queue.unread.add(unread_bytes);
         queue.responses = responses;
-        queue.unread.charge_queue(&queue.responses);
         let input = (self.id, WatchInput::Resume { state, unread_bytes });
         self.queue.push(|inbox| inbox.watch.push(input));
     }
@@ -120,21 +118,20 @@ impl WatchStream {
             None if let Some(error) = queue.error => Poll::Ready(Err(error.into())),
             None => {
                 queue.responses.shrink_to(KEPT_RUNS);
-                queue.unread.charge_queue(&queue.responses);
                 register(&mut queue.waker, cx);
                 Poll::Pending
             }
         }
     }
 
-    /// Reports to the engine that the client has received `bytes` of responses.
-    pub fn received(&self, bytes: usize) {
-        if let Some(queue) = self.queue.streams.borrow_mut().get_mut(&self.id) {
-            queue.unread.remove(bytes);
-        }
-        let input = (self.id, WatchInput::Sent { bytes });
-        self.queue.unreported_bytes.update(|unreported| unreported + bytes);
-        if self.queue.unreported_bytes.get() <= UNREPORTED_BYTES_MAX {
+    /// Reports to the engine that responses with `bytes` of memory have been sent, and that the client
+    /// accepts `window_bytes` more. The hub does not wait for a small amount, so that is left for the
+    /// next turn unless it `is_urgent`. An event then needs no second turn.
+    pub fn sent(&self, bytes: usize, window_bytes: usize, is_urgent: bool) {
+        let input = (self.id, WatchInput::Sent { bytes, window_bytes });
+        let batch = Some(self.queue.watch_batch.get());
+        let is_first = self.reported_in.replace(batch) != batch;
+        if is_first && !is_urgent && bytes <= HubConfig::UNREAD_BYTES / 2 {
             return self.queue.unreported.borrow_mut().push(input);
         }
         self.queue.push(|inbox| inbox.watch.push(input));
@@ -146,49 +143,5 @@ impl Drop for WatchStream {
         self.queue.streams.borrow_mut().remove(&self.id);
         let input = (self.id, WatchInput::Close);
         self.queue.push(|inbox| inbox.watch.push(input));
-    }
-}
-
-/// Counts the responses that a stream's client has not received as memory of its connection.
-#[derive(Debug, Default)]
-pub(super) struct UnreadEvents {
-    account: Account,
-    bytes: usize,
-    /// For their queue. Small responses that many streams share take less than their entries.
-    queue: Option<Charge>,
-}
-
-impl UnreadEvents {
-    pub(super) fn new(account: &Account) -> UnreadEvents {
-        let queue = account.share().map(|share| share.accounts.connections.charge());
-        UnreadEvents { account: account.clone(), bytes: 0, queue }
-    }
-
-    /// Call after the queue has grown or shrunk. A short one counts with its stream.
-    pub(super) fn charge_queue(&mut self, responses: &VecDeque<MessageRun>) {
-        if let Some(charge) = &mut self.queue {
-            charge.set(responses.capacity().saturating_sub(KEPT_RUNS) * size_of::<MessageRun>());
-        }
-    }
-
-    pub(super) fn add(&mut self, bytes: usize) {
-        self.set(self.bytes + bytes);
-    }
-
-    fn remove(&mut self, bytes: usize) {
-        self.set(self.bytes.saturating_sub(bytes));
-    }
-
-    fn set(&mut self, bytes: usize) {
-        let before = std::mem::replace(&mut self.bytes, bytes);
-        if let Some(share) = self.account.share() {
-            share.event_bytes.update(|all| all + bytes - before);
-        }
-    }
-}
-
-impl Drop for UnreadEvents {
-    fn drop(&mut self) {
-        self.set(0);
     }
 }

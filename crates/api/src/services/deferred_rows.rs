@@ -31,7 +31,7 @@ use crate::ranges::large::Response;
 use crate::ranges::lazy_response::{
     KVS, PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
 };
-use crate::shares::response_memory::Reservation;
+use crate::shares::memory::Reservation;
 use crate::status::{PIN_REVOKED, Status};
 use crate::{Api, encode};
 

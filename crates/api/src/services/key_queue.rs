@@ -3,7 +3,7 @@
 //! its predecessor's key, so a deletion wakes only one client. The key format is that of etcd's
 //! client library, so clients that implement locks with that library wait in the same queue.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use cored_engine::request::{ReadLimits, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::{Event, KeyValue, event::EventType};
@@ -20,8 +20,9 @@ use prost::Message;
 use crate::request_queue::{RequestQueue, WatchStream};
 use crate::services::attempts;
 use crate::shares::Charge;
-use crate::shares::response_memory::Reservation;
+use crate::shares::memory::{Account, Reservation};
 use crate::status::{Code, Status};
+use crate::stream::Part;
 use crate::{Api, Caller, validate};
 
 /// TTL of the lease granted to a caller that supplies none.
@@ -274,6 +275,7 @@ impl Api {
         // The key may be another client's, and much longer than the request. The hub copies it.
         let _held = caller.memory.hold_request(3 * key.len())?;
         let stream = self.queue.watch(&caller.memory);
+        stream.sent(0, CHANGES_WINDOW_BYTES, true);
         let filters = if only_deletes { vec![FilterType::Noput as i32] } else { Vec::new() };
         let start_revision = start.0;
         let create = pb::WatchCreateRequest {
@@ -289,25 +291,59 @@ impl Api {
             stream.identify(principal.clone());
         }
         stream.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
-        Ok(Changes { stream, _held })
+        Ok(Changes {
+            stream,
+            memory: caller.memory.clone(),
+            message: BytesMut::new(),
+            message_held: None,
+            _held,
+        })
     }
 }
+
+/// Reading the keys again is cheaper than decoding a larger revision, and needs less memory.
+const CHANGES_BYTES_MAX: usize = 4 << 20;
+
+/// What the hub may queue while a call does something else, such as waiting for its client.
+const CHANGES_WINDOW_BYTES: usize = 64 << 10;
 
 /// The event stream of a watched range.
 pub(crate) struct Changes {
     stream: WatchStream,
+    memory: Account,
+    /// The parts that have arrived of a large response.
+    message: BytesMut,
+    message_held: Option<Charge>,
     _held: Option<Charge>,
 }
 
 impl Changes {
-    /// Returns the next batch of events, or `None` if it was compacted before it could be read.
+    /// Returns the next batch of events, or `None` if it is too large, or was compacted before it
+    /// could be read.
     pub(crate) async fn next(
         &mut self,
     ) -> Result<Option<(pb::ResponseHeader, Vec<Event>)>, Status> {
         loop {
+            let run = self.stream.next().await?;
+            self.stream.sent(run.memory_bytes(), CHANGES_WINDOW_BYTES, run.part().is_some());
+            let part = run.part();
             // The stream has one watcher, so a run has one response.
-            let (response, _) = self.stream.next().await?.split_first();
-            self.stream.received(response.len());
+            let (mut response, _) = run.split_first();
+            if let Some(Part { message_bytes, offset, is_last }) = part {
+                if message_bytes as usize > CHANGES_BYTES_MAX {
+                    return Ok(None);
+                }
+                if offset == 0 {
+                    self.message_held = self.memory.hold_request(message_bytes as usize)?;
+                    self.message.reserve(message_bytes as usize);
+                }
+                self.message.extend_from_slice(&response);
+                if !is_last {
+                    continue;
+                }
+                self.message_held = None;
+                response = std::mem::take(&mut self.message).freeze();
+            }
             let response = pb::WatchResponse::decode(response).expect("a valid message");
             if response.compact_revision != 0 {
                 return Ok(None);

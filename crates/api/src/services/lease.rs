@@ -4,7 +4,7 @@ use std::iter;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use cored_engine::request::{self, Reply, Request};
+use cored_engine::request::{self, Reply, ReplyBody, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Permit, Store};
 use cored_store::tenants::Kind;
@@ -143,10 +143,23 @@ impl Api {
             responses.push(encode(&pb::LeaseKeepAliveResponse { header, id: id.0, ttl }));
         };
         let renew = async |who: Credential, permit| {
-            // An anonymous caller gets this far only if authentication is disabled.
-            if !matches!(who, Credential::Anonymous) {
-                let _ticket = caller.memory.reserve(0).await.enter(|| ids.len()).await;
-                self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
+            let bytes = match who.user() {
+                Some(user) => self.queue.auth()?.forbidden_bytes(user),
+                None => 0,
+            };
+            // For the copy of the forbidden ranges. Writes never take the memory of local calls.
+            let _held = caller.memory.reserve_for(true, bytes).await;
+            let forbidden = self.forbidden(&who, Access::Write)?;
+            if !forbidden.ranges.is_empty() {
+                let renewal = request::CheckedKeepAlive { ids: ids.to_vec(), forbidden };
+                let Reply { revision, body } = self.queue.call(permit, renewal).await?;
+                // Otherwise the leases have only been checked.
+                if let ReplyBody::Ttls(ttls_s) = body {
+                    for (id, ttl_s) in ids.iter().zip(ttls_s) {
+                        respond(revision, *id, ttl_s);
+                    }
+                    return Ok(());
+                }
             }
             Ok(self.queue.keep_alive(permit, ids, respond).await?)
         };

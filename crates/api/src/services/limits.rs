@@ -18,7 +18,7 @@ use crate::auth::authorize::Credential;
 use crate::call::Call;
 use crate::request_queue::Replied;
 use crate::shares::Ticket;
-use crate::shares::response_memory::Reservation;
+use crate::shares::memory::Reservation;
 use crate::status::{Code, Status};
 use crate::trace;
 
@@ -197,7 +197,7 @@ impl Api {
         // A key is written once, however many branches put it.
         let kept = BTreeSet::from_iter(kept.into_iter().map(|put| put.key.clone()));
         let mut turn = None;
-        if let Some(share) = held.share()
+        if let Some(share) = held.account().share()
             && !kept.is_empty()
         {
             turn = share.keep_values().await;

@@ -13,9 +13,8 @@ use pb::watch_request::RequestUnion;
 
 use crate::handover::{Handover, MovedWatch};
 use crate::request_queue::WatchStream;
-use crate::shares::response_memory::Reservation;
 use crate::status::Status;
-use crate::stream::{Requests, Responses};
+use crate::stream::{Requests, Responses, Window};
 use crate::{Api, Caller, decode_streamed};
 
 impl Api {
@@ -34,13 +33,16 @@ impl Api {
             responses,
             accepts_requests: true,
             unread_bytes: 0,
-            unread: Reservation::default(),
+            has_unread_part: false,
+            is_in_revision: Rc::default(),
+            window: responses.window(),
             watchers: Rc::default(),
             is_suspending: false,
         };
         if let Some(handover) = responses.handover() {
             relay.allow_moves(handover);
         }
+        relay.stream.sent(0, relay.window.bytes(), true);
         poll_fn(|cx| match relay.poll(cx) {
             Poll::Pending => relay.poll_handover(cx).map(Ok),
             ended => ended,
@@ -74,10 +76,13 @@ struct Relay<'a> {
     responses: &'a Responses,
     /// False once the client has half-closed the stream. Existing watches continue.
     accepts_requests: bool,
-    /// Bytes of responses that were queued but not yet received by the client.
+    /// The memory of the responses that were passed to the transport, and not reported as sent yet.
     unread_bytes: usize,
-    /// The stall timer for `unread_bytes`. A client that stalls for minutes is disconnected.
-    unread: Reservation,
+    /// Whether they include a part of a message.
+    has_unread_part: bool,
+    /// Whether the transport has got only some parts of a revision.
+    is_in_revision: Rc<Cell<bool>>,
+    window: Window,
     /// An estimate: the requests to create a watcher, less those to cancel one. A move corrects it.
     watchers: Rc<Cell<usize>>,
     /// Whether the hub has been asked for the stream's state.
@@ -97,16 +102,14 @@ impl Relay<'_> {
     fn allow_moves(&mut self, handover: &Handover) {
         let queue = Rc::clone(&self.api.queue);
         let watchers = Rc::clone(&self.watchers);
+        let is_in_revision = Rc::clone(&self.is_in_revision);
         handover.allow(move || {
             let view = queue.view();
-            watchers.get() <= MOVED_WATCHERS_MAX && !view.follows
+            watchers.get() <= MOVED_WATCHERS_MAX && !view.follows && !is_in_revision.get()
         });
         let Some(MovedWatch { state, responses }) = handover.watch.take() else { return };
         self.watchers.set(state.watchers());
         self.unread_bytes = self.responses.queued_bytes();
-        if self.unread_bytes > 0 {
-            self.unread = self.caller.memory.start_sending_events();
-        }
         self.stream.resume(state, responses, self.unread_bytes);
     }
 
@@ -125,28 +128,35 @@ impl Relay<'_> {
         Poll::Ready(())
     }
 
-    /// Relays messages in both directions until none are left. Stops reading requests while the
-    /// client is not receiving responses, because each request produces more responses.
+    /// Relays messages in both directions until none are left. Requests come first, or steady events
+    /// would keep a cancellation from being read.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         if self.unread_bytes > 0 && self.responses.is_empty() {
             // The frontend resumes this task only after sending what it took from the queue, so an
             // empty queue means that all responses were sent.
-            self.stream.received(std::mem::take(&mut self.unread_bytes));
-            self.unread = Reservation::default();
+            let bytes = std::mem::take(&mut self.unread_bytes);
+            self.stream.sent(bytes, self.window.bytes(), std::mem::take(&mut self.has_unread_part));
         }
+        if !ready!(self.responses.poll_ready(cx)) {
+            return Poll::Ready(Ok(()));
+        }
+        if let Poll::Ready(status) = self.poll_requests(cx) {
+            return Poll::Ready(Err(status));
+        }
+        self.poll_responses(cx)
+    }
+
+    /// Forwards requests, unless their responses would have to wait for the rest of a revision. Ready
+    /// only if one is malformed.
+    fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         for _ in 0..REQUESTS_MAX {
-            if let Poll::Ready(end) = self.poll_responses(cx) {
-                return Poll::Ready(end);
-            }
-            if !ready!(self.responses.poll_ready(cx)) {
-                return Poll::Ready(Ok(()));
-            }
-            if !self.accepts_requests || !self.stream.is_open() {
+            if !self.accepts_requests || !self.stream.is_open() || self.is_in_revision.get() {
                 return Poll::Pending;
             }
             ready!(self.stream.poll_ready(cx));
-            match ready!(self.requests.poll_next()) {
-                Some(request) => self.forward(decode_streamed(request?)?),
+            match ready!(self.requests.poll_next()).map(|request| decode_streamed(request?)) {
+                Some(Ok(request)) => self.forward(request),
+                Some(Err(status)) => return Poll::Ready(status),
                 None => self.accepts_requests = false,
             }
         }
@@ -197,10 +207,11 @@ impl Relay<'_> {
     fn poll_responses(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         while self.responses.poll_ready(cx) == Poll::Ready(true) {
             let run = ready!(self.stream.poll_next(cx))?;
-            if self.unread_bytes == 0 {
-                self.unread = self.caller.memory.start_sending_events();
+            if let Some(part) = run.part() {
+                self.has_unread_part = true;
+                self.is_in_revision.set(!part.is_last);
             }
-            self.unread_bytes += run.len_bytes();
+            self.unread_bytes += run.memory_bytes();
             self.responses.push_run(run);
         }
         Poll::Pending

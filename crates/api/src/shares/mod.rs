@@ -10,11 +10,10 @@
 //! ```
 //!
 //! A *local* call needs no other member. Calls that wait for a quorum can hold all of an owner's
-//! memory and window for seconds, so local ones have *extra* memory and a window of their own.
+//! memory and window for seconds, so local ones have some memory and a window of their own.
 
+pub mod memory;
 mod pacing;
-pub mod request_memory;
-pub mod response_memory;
 #[cfg(test)]
 mod tests;
 
@@ -45,10 +44,6 @@ const WINDOW: u32 = 512;
 /// then restricts few loads, and still bounds what their next request waits for.
 const IDLE_WINDOWS: u32 = 4;
 
-/// The extra memory of the member and of an owner, as fractions of the pool for responses.
-const EXTRA_DIVISOR: usize = 8;
-const OWNER_EXTRA_DIVISOR: usize = 16;
-
 /// What the strangers hold counts this many times, which leaves them a ninth of each pool.
 const STRANGERS_WEIGHT: usize = 24;
 
@@ -57,23 +52,28 @@ const STRANGERS_WEIGHT: usize = 24;
 const STRANGERS_STREAMS_MAX: usize = 1024;
 const STRANGER_CALLS_MIN: usize = 2;
 
-/// One `T` for each kind of memory that a member's clients share.
+/// One `T` for each kind of memory that a member's clients share. The first three are the parts of the
+/// pool for messages; see [`memory`]. They are separate because a call holds its request while it waits
+/// for its response's memory, and holds that while it waits for a quorum.
 #[derive(Clone, Copy, Debug)]
 pub struct Pools<T> {
-    /// Responses being built or sent; see [`response_memory`].
-    pub responses: T,
-    /// Requests, from their first byte until their call ends; see [`request_memory`].
+    /// Requests, from their first byte until their call ends.
     pub requests: T,
-    /// The connections themselves: their streams and buffers, and what calls hold while they wait.
+    /// Responses that are being built, or that must wait for their clients.
+    pub responses: T,
+    /// The same for local calls, once `responses` has no room.
+    pub local: T,
+    /// The connections themselves: their streams, watchers and buffers, and what calls hold while they wait.
     pub connections: T,
 }
 
 impl<T> Pools<T> {
     fn map<U>(&self, each: impl Fn(&T) -> U) -> Pools<U> {
-        let Pools { responses, requests, connections } = self;
+        let Pools { requests, responses, local, connections } = self;
         Pools {
             responses: each(responses),
             requests: each(requests),
+            local: each(local),
             connections: each(connections),
         }
     }
@@ -94,22 +94,11 @@ pub struct MovedOwner(OwnerKey);
 #[derive(Debug)]
 pub struct MemberShares {
     pub budgets: Pools<Budget>,
-    /// Bytes.
-    extra: Arc<Semaphore>,
-    owners: Mutex<HashMap<OwnerKey, std::sync::Weak<OwnerTotals>>>,
+    /// Each owner's open streams.
+    owners: Mutex<HashMap<OwnerKey, std::sync::Weak<AtomicUsize>>>,
     contention: Contention,
-    /// The cores that have a request waiting for the memory for requests.
-    waiting_cores: AtomicUsize,
-    /// For each core, the connections that have waited long for the memory for responses.
-    blocked: Mutex<HashMap<usize, Vec<response_memory::Blocked>>>,
-}
-
-/// What an owner has on all cores.
-#[derive(Debug)]
-struct OwnerTotals {
-    streams: AtomicUsize,
-    /// The bytes that it may still take of the extra memory.
-    extra: Arc<Semaphore>,
+    /// How many cores have a call that starves for the memory of its request, and of its response.
+    starving_cores: [AtomicUsize; 2],
 }
 
 /// A core's pools and owners.
@@ -126,9 +115,8 @@ pub(crate) struct Owner {
     id: u64,
     key: OwnerKey,
     is_strangers: bool,
-    /// Response bytes set aside for its connections that have waited long.
-    pub(crate) kept: Cell<usize>,
-    totals: Arc<OwnerTotals>,
+    /// On all cores.
+    streams: Arc<AtomicUsize>,
     credit: Credit,
     window: Arc<Semaphore>,
     local_window: Arc<Semaphore>,
@@ -145,32 +133,19 @@ pub struct Share {
     /// The time that its tasks have run; see [`Share::take_spent`].
     spent_ns: Cell<i64>,
     streams: Cell<usize>,
-    /// How many of its requests wait for the memory for requests.
-    waiting_requests: Cell<usize>,
-    /// The watch responses that its client has not received. The watch hub limits them.
-    pub(crate) event_bytes: Cell<usize>,
 }
 
 /// A part of an owner's window, released on drop. `None` while it is the only active owner.
 pub(crate) type Ticket = Option<OwnedSemaphorePermit>;
 
-/// Extra memory, released on drop.
-#[derive(Debug)]
-struct Extra {
-    _owner_part: OwnedSemaphorePermit,
-    _member_part: OwnedSemaphorePermit,
-}
-
 impl MemberShares {
-    /// `sizes` are in bytes. The extra memory comes on top: an eighth of the size for responses.
+    /// `sizes` are in bytes.
     pub fn new(sizes: Pools<usize>, cores: usize) -> Arc<MemberShares> {
         Arc::new(MemberShares {
             budgets: sizes.map(|size| Budget::new(*size, cores)),
-            extra: Arc::new(Semaphore::new(sizes.responses / EXTRA_DIVISOR)),
             owners: Mutex::default(),
             contention: Contention::default(),
-            waiting_cores: AtomicUsize::new(0),
-            blocked: Mutex::default(),
+            starving_cores: Default::default(),
         })
     }
 }
@@ -198,8 +173,6 @@ impl Shares {
             has_user: Cell::new(false),
             spent_ns: Cell::new(0),
             streams: Cell::new(0),
-            waiting_requests: Cell::new(0),
-            event_bytes: Cell::new(0),
         })
     }
 
@@ -209,25 +182,17 @@ impl Shares {
         self.next.get()
     }
 
-    fn owner_extra_bytes(&self) -> usize {
-        self.pools.responses.size() / OWNER_EXTRA_DIVISOR
-    }
-
     fn owner(&self, key: OwnerKey) -> Rc<Owner> {
         let mut owners = self.owners.borrow_mut();
         owners.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let mut all = self.member.owners.lock().unwrap_or_else(PoisonError::into_inner);
-            let totals = all.get(&key).and_then(std::sync::Weak::upgrade).unwrap_or_else(|| {
-                let extra = Arc::new(Semaphore::new(self.owner_extra_bytes()));
-                Arc::new(OwnerTotals { streams: AtomicUsize::new(0), extra })
-            });
-            insert(&mut all, key.clone(), Arc::downgrade(&totals), |it| it.strong_count() > 0);
+            let streams = all.get(&key).and_then(std::sync::Weak::upgrade).unwrap_or_default();
+            insert(&mut all, key.clone(), Arc::downgrade(&streams), |it| it.strong_count() > 0);
             let owner = Rc::new(Owner {
                 id: all.hasher().hash_one(&key),
                 key: key.clone(),
                 is_strangers: key == OwnerKey::Strangers,
-                kept: Cell::new(0),
-                totals,
+                streams,
                 credit: Credit::new(),
                 window: Arc::new(Semaphore::new((IDLE_WINDOWS * WINDOW) as usize)),
                 local_window: Arc::new(Semaphore::new((IDLE_WINDOWS * WINDOW) as usize)),
@@ -257,10 +222,6 @@ impl Share {
     /// The connection's ID on this core.
     pub fn number(&self) -> u64 {
         self.number
-    }
-
-    fn request_and_event_bytes(&self) -> usize {
-        self.accounts.requests.held() + self.event_bytes.get()
     }
 
     /// The same on all cores.
@@ -302,7 +263,7 @@ impl Share {
         if !self.owner.borrow().is_strangers {
             self.give_to(OwnerKey::Strangers);
         }
-        self.owner.borrow().totals.streams.load(Relaxed) <= STRANGERS_STREAMS_MAX
+        self.owner.borrow().streams.load(Relaxed) <= STRANGERS_STREAMS_MAX
             || !is_stream && self.streams.get() <= STRANGER_CALLS_MIN
     }
 
@@ -311,8 +272,8 @@ impl Share {
         let old = self.owner.replace(Rc::clone(&new));
         let weight = if new.is_strangers { STRANGERS_WEIGHT } else { 1 };
         self.accounts.map(|account| account.give_to(new.id, weight));
-        old.totals.streams.fetch_sub(self.streams.get(), Relaxed);
-        new.totals.streams.fetch_add(self.streams.get(), Relaxed);
+        old.streams.fetch_sub(self.streams.get(), Relaxed);
+        new.streams.fetch_add(self.streams.get(), Relaxed);
     }
 
     /// Records that the connection has `open` streams. Returns those of its owner, on all cores.
@@ -321,27 +282,14 @@ impl Share {
         let owner = self.owner.borrow();
         if before != open {
             // Wraps around for a decrease.
-            owner.totals.streams.fetch_add(open.wrapping_sub(before), Relaxed);
+            owner.streams.fetch_add(open.wrapping_sub(before), Relaxed);
         }
-        owner.totals.streams.load(Relaxed)
+        owner.streams.load(Relaxed)
     }
 
     /// Waits until no other write of the owner keeps values that are not charged yet.
     pub(crate) async fn keep_values(&self) -> Ticket {
         Arc::clone(&self.owner().keeps_values).acquire_owned().await.ok()
-    }
-
-    /// Waits for extra memory, forever if `bytes` exceed what an owner may have.
-    async fn take_extra(&self, bytes: usize) -> Extra {
-        if bytes > self.shares.owner_extra_bytes() {
-            return std::future::pending().await;
-        }
-        let take = async |extra: Arc<Semaphore>| {
-            extra.acquire_many_owned(bytes as u32).await.expect("it is never closed")
-        };
-        let owner_part = take(Arc::clone(&self.owner().totals.extra)).await;
-        let member_part = take(Arc::clone(&self.shares.member.extra)).await;
-        Extra { _owner_part: owner_part, _member_part: member_part }
     }
 
     /// The part of the owner's window that `work` takes, or `None` if no window applies.

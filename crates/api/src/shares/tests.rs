@@ -13,7 +13,10 @@ use crate::Caller;
 use crate::tests::double::World;
 
 fn shares() -> Rc<Shares> {
-    Shares::new(MemberShares::new(Pools { responses: 1000, requests: 1000, connections: 1000 }, 1))
+    Shares::new(MemberShares::new(
+        Pools { responses: 1000, requests: 1000, local: 0, connections: 1000 },
+        1,
+    ))
 }
 
 fn from(shares: &Rc<Shares>, host: u8) -> Rc<Share> {
@@ -23,7 +26,9 @@ fn from(shares: &Rc<Shares>, host: u8) -> Rc<Share> {
 /// Charges as much as the connection may hold.
 fn fill(share: &Rc<Share>) -> Charge {
     let mut charge = share.accounts.requests.charge();
-    while charge.resize(charge.amount() + 1) {}
+    while charge.account().has_room(1) {
+        charge.set(charge.amount() + 1);
+    }
     charge
 }
 
@@ -150,13 +155,13 @@ fn the_window_applies_only_while_several_owners_are_active() {
 #[test]
 fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
     let shares = Shares::new(MemberShares::new(
-        Pools { responses: 64 << 20, requests: 0, connections: 0 },
+        Pools { responses: 64 << 20, requests: 0, local: 0, connections: 0 },
         1,
     ));
     for owner in [1, 2] {
         shares.member.contention.report(owner, false, 0);
     }
-    let memory = response_memory::Memory::new(shares, Duration::MAX, Duration::MAX);
+    let memory = memory::Memory::new(shares, Duration::MAX);
     let caller = Caller { memory: memory.account(None), ..Caller::default() };
     let mut world = World::new();
     world.model.is_paused = true;

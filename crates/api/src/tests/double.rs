@@ -18,6 +18,7 @@ use cored_proto::etcdserverpb::AlarmMember;
 use futures_lite::StreamExt as _;
 use prost::Message;
 
+use super::memory::TestMemory;
 use super::model::Model;
 use crate::auth::logins::Logins;
 use crate::auth::passwords::Passwords;
@@ -167,6 +168,17 @@ impl World {
     }
 
     /// Like [`World::start`], with a specific caller and an encoded request.
+    /// Memory for `responses` bytes, whose waiting calls are served while the world runs.
+    pub fn memory(&mut self, responses: usize) -> Rc<TestMemory> {
+        let memory = Rc::new(TestMemory::new(responses, Duration::MAX));
+        let served = Rc::clone(&memory);
+        self.spawn(std::future::poll_fn(move |cx| {
+            served.memory.serve(cx.waker());
+            Poll::Pending
+        }));
+        memory
+    }
+
     pub fn start_as(&mut self, caller: Caller, path: &str, request: Bytes) -> Call {
         self.start_call(crate::Call::new(method(path), caller), request)
     }

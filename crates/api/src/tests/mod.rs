@@ -439,7 +439,7 @@ fn an_engine_error_closes_the_keepalive_stream() {
 #[test]
 fn unbounded_lists_wait_for_memory() {
     let mut world = World::new();
-    let memory = TestMemory::new(2 * ReadLimits::RANGE.bytes, Duration::MAX);
+    let memory = world.memory(2 * ReadLimits::RANGE.bytes);
     for path in [
         "etcdserverpb.Lease/LeaseLeases",
         "etcdserverpb.Auth/UserList",
@@ -447,7 +447,7 @@ fn unbounded_lists_wait_for_memory() {
     ] {
         let other = memory.account();
         let held = futures_lite::future::block_on(other.reserve(1));
-        let held = held.start_sending(ReadLimits::RANGE.bytes + 1);
+        let held = held.start_sending(2 * ReadLimits::RANGE.bytes);
         let caller = Caller { memory: memory.account(), ..Caller::default() };
         let call = world.start_as(caller, path, Bytes::new());
         assert_eq!(world.outcome(&call), None, "{path}");
@@ -464,11 +464,9 @@ fn a_list_that_exceeds_its_reservation_waits_for_more_memory() {
         let add = pb::AuthRoleAddRequest { name: format!("{n:060000}") };
         world.call::<pb::AuthRoleAddResponse>("etcdserverpb.Auth/RoleAdd", &add).expect("added");
     }
-    let memory = TestMemory::new(8 << 20, Duration::MAX);
-    let (first, second) = (memory.account(), memory.account());
-    let held = [(first, 4 << 20), (second, 2 << 20)]
-        .map(|(account, bytes)| futures_lite::future::block_on(account.reserve(bytes)));
-    let caller = Caller { memory: memory.account(), ..Caller::default() };
+    let memory = world.memory(8 << 20).account();
+    let held = futures_lite::future::block_on(memory.reserve(1)).start_sending(9 << 19);
+    let caller = Caller { memory, ..Caller::default() };
     let call = world.start_as(caller, "etcdserverpb.Auth/RoleList", Bytes::new());
     assert_eq!(world.outcome(&call), None);
     drop(held);
@@ -577,6 +575,7 @@ fn a_watch_continues_after_the_client_half_closes() {
         assert_eq!(response.events[0].kv.as_ref().map(|kv| &kv.key[..]), Some(key.as_bytes()));
     }
     put(&mut world, "c", 0);
+    sent += 3 * size_of::<crate::stream::MessageRun>();
     assert_eq!(world.model.sent_bytes, sent, "received bytes are reported");
     assert_eq!(world.model.closed, 0);
     stream.responses = None;
@@ -645,16 +644,17 @@ fn a_detached_request_leaves_no_state_in_the_queue() {
 }
 
 #[test]
-fn received_watch_responses_request_a_turn_only_once_they_add_up() {
+fn sent_watch_responses_request_a_turn_only_if_the_hub_may_wait_for_them() {
     let world = World::new();
-    let stream = world.queue.watch(&crate::shares::response_memory::Account::default());
-    world.queue.take(true);
-    let wants_turn = || world.queue.poll_arrived(std::task::Waker::noop()).is_ready();
-    for _ in 0..2 {
-        stream.received(40 << 10);
-        assert!(!wants_turn());
-        stream.received(40 << 10);
-        assert!(wants_turn());
-        assert_eq!(world.queue.take(true).watch.len(), 2);
-    }
+    let stream = world.queue.watch(&crate::shares::memory::Account::default());
+    let wants_turn = |reports: &[(usize, bool)]| {
+        world.queue.take(true);
+        reports.iter().for_each(|&(bytes, is_urgent)| stream.sent(bytes, 0, is_urgent));
+        let is_wanted = world.queue.poll_arrived(std::task::Waker::noop()).is_ready();
+        assert_eq!(world.queue.take(true).watch.len(), reports.len());
+        is_wanted
+    };
+    assert!(!wants_turn(&[(1000, false)]));
+    assert!(wants_turn(&[(1000, false); 2]));
+    assert!(wants_turn(&[(1000, true)]) && wants_turn(&[(5000, false)]));
 }

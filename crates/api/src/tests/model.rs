@@ -183,6 +183,10 @@ impl Model {
                 forbidden.check(&held)?;
                 ReplyBody::Done
             }
+            // As in a cluster of release 0.6.
+            Request::CheckedKeepAlive { ids, forbidden } => {
+                return self.request(Request::CheckLeaseKeys { leases: Some(ids), forbidden });
+            }
             Request::Auth { by, command } => {
                 self.auth.check_admin(by.as_ref())?;
                 if let Some(change) = self.auth.change(&command)? {
@@ -339,7 +343,7 @@ impl Model {
     pub(super) fn watch(&mut self, stream: StreamId, input: WatchInput) {
         use pb::watch_request::RequestUnion;
         match input {
-            WatchInput::Open { .. } | WatchInput::Identified(_) | WatchInput::LoginOutdated => {}
+            WatchInput::Open(_) | WatchInput::Identified(_) | WatchInput::LoginOutdated => {}
             WatchInput::Rejected(reason) => {
                 let (watch_id, created, canceled, cancel_reason) = (-1, true, true, reason);
                 let response = pb::WatchResponse {
@@ -351,7 +355,7 @@ impl Model {
                 };
                 self.responses.push((stream, response));
             }
-            WatchInput::Sent { bytes } => self.sent_bytes += bytes,
+            WatchInput::Sent { bytes, .. } => self.sent_bytes += bytes,
             WatchInput::Suspend | WatchInput::Resume { .. } => unreachable!("no connection moves"),
             WatchInput::Close => {
                 self.watches.retain(|watch| watch.stream != stream);

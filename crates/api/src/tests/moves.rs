@@ -7,7 +7,6 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
@@ -104,8 +103,8 @@ impl Core {
     fn new(id: u16) -> Core {
         let mut world = World::new();
         world.model.is_paused = true;
-        // A few unread responses make the hub defer requests.
-        let config = HubConfig { waiting_bytes_max: 40, ..HubConfig::default() };
+        // A few unread responses make the watchers wait.
+        let config = HubConfig { unread_bytes: 400, ..HubConfig::default() };
         Core { world, hub: Hub::new(CoreId(id), config), reads: Vec::new() }
     }
 
@@ -129,7 +128,7 @@ impl Core {
             hub.input(stream, input, &Store::default(), NOW, &mut actions);
         }
         hub.advance(NOW, &mut actions);
-        hub.suspend(&Arc::new(NOW.watermark), &mut actions);
+        hub.suspend(&mut actions);
         for action in actions {
             match action {
                 Action::Send { stream, responses } => world.queue.deliver_watch(stream, responses),

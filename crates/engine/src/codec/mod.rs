@@ -18,6 +18,8 @@
 
 mod raft;
 
+use std::sync::Arc;
+
 use cored_store::auth::Permit;
 use cored_store::format_version::{ERRORS, MESSAGES, REPLIES, REQUESTS, Release};
 use cored_store::redo::fields::{Field, Tagged};
@@ -28,7 +30,7 @@ use cored_store::{fields, variants};
 use crate::engine::{Frontier, PeerMessage, RemoteOrigin};
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
 use crate::request::{
-    Error, HashReply, MemberError, RangeReply, Reply, ReplyBody, RequestId, StatusReply,
+    Error, HashReply, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId, StatusReply,
     TimeToLiveReply,
 };
 use crate::route::load::Load;
@@ -156,6 +158,16 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
         && !raft::is_sent(message)
     {
         return;
+    }
+    if let PeerMessage::Forward {
+        requester,
+        request: new @ Request::CheckedKeepAlive { ids, forbidden },
+    } = message
+        && !release.knows(REQUESTS, new.tag())
+    {
+        let request =
+            Request::CheckLeaseKeys { leases: Some(ids.clone()), forbidden: Arc::clone(forbidden) };
+        return encode(out, &PeerMessage::Forward { requester: *requester, request }, release);
     }
     let tag_at = out.len();
     message.put(out);

@@ -180,7 +180,6 @@ impl Engine {
         } else {
             None
         };
-        let budgets = settings.order.usage().watch_budgets(&settings.hub, setup.cores);
         Engine {
             coordinator,
             applier: Applier::new(&mut core, committed),
@@ -188,7 +187,7 @@ impl Engine {
             work: WorkQueue::default(),
             transactions: CrossShardTransactions::default(),
             reads: ShardedReads::default(),
-            watches: Watches::new(Hub::sharing(core.id, settings.hub, budgets)),
+            watches: Watches::new(Hub::new(core.id, settings.hub)),
             queries: ShardsQueries::default(),
             backpressure: Backpressure::default(),
             garbage: GarbageCollection::new(has_garbage),
@@ -282,6 +281,7 @@ impl Engine {
         self.core.value_reads.schedule(&self.core.limits, fx);
         self.core.events_sent(fx);
         self.reports.usage(&mut self.core);
+        self.core.replies.publish_loan(&self.core.order.usage().memory);
         self.core.lanes.deactivate_settled();
         // The steps above can create more work. A watcher may have begun to wait for a revision
         // that W has already reached, and reads of keys that have just moved here may be queued.
@@ -564,6 +564,9 @@ impl Engine {
             coordinator.checkpoint.begin_if_urgent(&mut self.core, fx);
         }
         self.queries.process_next(&mut self.core, fx);
+        if self.garbage.is_due {
+            self.watches.update_pin(&self.core);
+        }
         self.garbage.collect(&mut self.core, fx);
         self.core.count_prefixes();
     }

@@ -63,15 +63,6 @@ impl Watches {
                 *event = Event::overflow(event.revision);
             }
         }
-        // The watchers of a placeholder, or of an event that lacks its previous value, must read
-        // that revision from the history. They have not fallen behind, so a compaction must not
-        // cancel them. Pinning `event.revision - 1` keeps the event and previous values readable.
-        for MatchedEvent { event, .. } in &events {
-            let is_incomplete = event.is_placeholder() || event.lacks_previous;
-            if is_incomplete && let Some(pin) = core.order.pins().pin(event.revision.prev()) {
-                self.hub.pin(pin);
-            }
-        }
         self.hub.matched(events);
     }
 
@@ -105,7 +96,16 @@ impl Watches {
         let now = hub_now(core, core.revision());
         let mut actions = Vec::new();
         self.hub.input(stream, input, &core.control.auth, now, &mut actions);
+        self.update_pin(core);
         self.run_actions(core, reads, actions, fx);
+    }
+
+    /// Lets garbage collection have the history that no watcher needs.
+    #[inline]
+    pub(super) fn update_pin(&mut self, core: &Core) {
+        let pins = core.order.pins();
+        let pin = |at| pins.pin(at).unwrap_or_else(|| pins.pin_history());
+        self.hub.update_pin(core.control.compacted, pin);
     }
 
     /// Called when permissions are revoked.
@@ -140,28 +140,16 @@ impl Watches {
         self.hub.set_leader(core.order.leader().id().unwrap_or(0), core.term());
         let now = hub_now(core, core.turn_watermark());
         let mut actions = Vec::new();
-        self.hub.set_unused_memory_bytes(core.order.usage().memory.unused_bytes());
         self.hub.check_denied(&core.control.auth, &mut actions);
         self.hub.advance(now, &mut actions);
         self.run_actions(core, reads, actions, fx);
         if self.hub.has_streams_to_suspend() {
-            self.suspend(core, reads, fx);
+            let mut actions = Vec::new();
+            self.hub.suspend(&mut actions);
+            self.run_actions(core, reads, actions, fx);
         }
-        self.hub.wake_waiting(&mut fx.wake);
-        core.want_turn_if(self.hub.is_out_of_budget());
-    }
-
-    /// Suspends the streams that are to move to another core. A pin keeps their history meanwhile.
-    fn suspend(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
-        // Pinning fails if another core has already collected garbage beyond this turn's watermark.
-        // In that case, retry in the next turn, which loads a later watermark.
-        let Some(pin) = core.order.pins().pin(core.turn_watermark()) else {
-            return core.want_turn();
-        };
-        let mut actions = Vec::new();
-        self.hub.suspend(&pin, &mut actions);
-        core.want_turn_if(self.hub.has_streams_to_suspend());
-        self.run_actions(core, reads, actions, fx);
+        self.update_pin(core);
+        core.want_turn_if(self.hub.is_out_of_budget() || self.hub.has_streams_to_suspend());
     }
 
     /// Passes a watcher's completed history read or registration, if any, to the hub.
@@ -176,8 +164,7 @@ impl Watches {
         let mut actions = Vec::new();
         match read {
             WatcherRead::History(events, next) => {
-                self.hub.set_unused_memory_bytes(core.order.usage().memory.unused_bytes());
-                self.hub.history(watcher, events, next, &mut actions);
+                self.hub.history(watcher, events, next, &mut actions)
             }
             WatcherRead::Registered(events) => self.hub.registered(watcher, events, &mut actions),
             WatcherRead::TooFar => self.hub.too_far(watcher, &mut actions),
@@ -211,11 +198,12 @@ impl Watches {
                     self.read_done(core, reads, result, fx);
                 }
                 Action::Unregister { watcher } => self.unregister(core, watcher, fx),
-                Action::History { watcher, range, from, prev_kv: previous, max_bytes, pin } => {
-                    let through = core.turn_watermark();
+                Action::History { watcher, range, from, through, prev_kv, max_bytes, pin } => {
+                    let through = through.min(core.turn_watermark());
                     // The shards divide the size limit among them.
                     let max_bytes = max_bytes / core.control.map.split(&range).len().max(1);
-                    let read = ShardRead::History { from, through, previous, max_bytes, pin };
+                    let read =
+                        ShardRead::History { from, through, previous: prev_kv, max_bytes, pin };
                     let result = reads.begin(core, watcher, &range, read, fx);
                     self.read_done(core, reads, result, fx);
                 }

@@ -48,6 +48,8 @@ pub struct Memory {
     pub stored_bytes_max: u64,
     /// A checkpoint is due when the versions written since the last one use this much.
     pub versions_bytes_max: u64,
+    /// What a core may have of small forwarded requests, and of large ones, without a loan.
+    pub forwarded_bytes_max: u64,
     /// The limit without the margin.
     pub usable_bytes: u64,
     /// Whether the measured use has reached the margin, whatever the cause. The member then frees
@@ -61,6 +63,7 @@ impl Memory {
         Memory {
             stored_bytes_max: u64::MAX,
             versions_bytes_max,
+            forwarded_bytes_max: 4 << 20,
             usable_bytes: u64::MAX,
             is_short: false,
         }

@@ -34,8 +34,8 @@ pub struct MemoryPlan {
     pub limit: u64,
     /// The replicated data: the index, leases and their keys, users and limits.
     pub stored: u64,
-    /// One large deletion, watch response, or list of a lease's keys.
-    /// These also borrow what the stored data leaves unused.
+    /// Is lent, together with what the stored data leaves unused: to deletions, lists of a lease's keys,
+    /// new versions, forwarded requests and connections.
     pub loans: u64,
     /// Nothing uses it. A member that reaches it is short of memory.
     pub margin: u64,
@@ -48,13 +48,14 @@ pub struct MemoryPlan {
     /// On a leader, the entries that wait for a slow member, half of them in the kernel. On a follower,
     /// those that wait for another core.
     pub peers: u64,
-    /// Client connections with their streams and buffers, also those in the kernel.
+    /// Client connections with their streams, watchers and buffers, also those in the kernel.
     pub connections: u64,
     pub requests: u64,
     pub responses: u64,
-    /// Watch responses that their clients have not received.
+    /// Requests that other members have forwarded, with their replies.
+    pub forwarded: u64,
+    /// The history that watchers are reading.
     pub events: u64,
-    pub watchers: u64,
     pub tokens: u64,
     /// The threads and buffers of backups.
     pub backups: u64,
@@ -84,11 +85,11 @@ impl MemoryPlan {
             fragmentation: percent(10),
             writes: percent(32),
             peers: percent(5),
-            connections: percent(16),
-            requests: percent(6).min(REQUESTS_BYTES_MAX),
-            responses: percent(11).min(RESPONSES_BYTES_MAX),
-            events: percent(5).min(RESPONSES_BYTES_MAX),
-            watchers: percent(9),
+            connections: percent(20),
+            requests: percent(7).min(REQUESTS_BYTES_MAX),
+            responses: percent(13).min(RESPONSES_BYTES_MAX),
+            forwarded: percent(4).min(RESPONSES_BYTES_MAX),
+            events: percent(3).min(RESPONSES_BYTES_MAX),
             tokens: percent(2),
             backups: percent(3),
             cache: percent(1),
@@ -112,8 +113,8 @@ impl MemoryPlan {
             ("connections", self.connections),
             ("requests", self.requests),
             ("responses", self.responses),
+            ("forwarded", self.forwarded),
             ("events", self.events),
-            ("watchers", self.watchers),
             ("tokens", self.tokens),
             ("backups", self.backups),
             ("cache", self.cache),
@@ -140,6 +141,7 @@ impl MemoryPlan {
         Memory {
             stored_bytes_max: self.stored,
             versions_bytes_max: self.writes / (VERSIONS_PER_THRESHOLD + ENTRIES_PER_THRESHOLD),
+            forwarded_bytes_max: self.forwarded / 2 / self.cores.div_ceil(CORE_BYTES),
             usable_bytes: MemoryPlan::usable_bytes(self.limit),
             is_short,
         }

@@ -11,7 +11,10 @@ use crate::memory;
 /// The state of this member's memory.
 pub(crate) struct MemoryState {
     pub stored_bytes: u64,
+    /// What may be lent in all.
     pub unused_bytes: u64,
+    /// See [`Memory::forwarded_bytes_max`](memory::Memory::forwarded_bytes_max).
+    pub forwarded_bytes_max: u64,
     pub is_full: bool,
     pub is_short: bool,
     pub holds_deletions: bool,
@@ -24,6 +27,9 @@ pub(crate) struct MemoryState {
 pub struct MemoryUse {
     stored_bytes: AtomicU64,
     unused_bytes: AtomicU64,
+    /// The part of that which deletions, forwarded requests and connections have borrowed.
+    lent_bytes: AtomicU64,
+    forwarded_bytes_max: AtomicU64,
     is_full: AtomicBool,
     is_short: AtomicBool,
     holds_deletions: AtomicBool,
@@ -44,6 +50,8 @@ impl Default for MemoryUse {
         MemoryUse {
             stored_bytes: 0.into(),
             unused_bytes: u64::MAX.into(),
+            lent_bytes: 0.into(),
+            forwarded_bytes_max: u64::MAX.into(),
             is_full: false.into(),
             is_short: false.into(),
             holds_deletions: false.into(),
@@ -61,6 +69,7 @@ impl MemoryUse {
     pub(crate) fn publish(&self, state: MemoryState) {
         self.stored_bytes.store(state.stored_bytes, Relaxed);
         self.unused_bytes.store(state.unused_bytes, Relaxed);
+        self.forwarded_bytes_max.store(state.forwarded_bytes_max, Relaxed);
         self.is_full.store(state.is_full, Relaxed);
         self.is_short.store(state.is_short, Relaxed);
         self.holds_deletions.store(state.holds_deletions, Relaxed);
@@ -71,10 +80,18 @@ impl MemoryUse {
         self.stored_bytes.load(Relaxed)
     }
 
-    /// What a large operation may borrow, after the deletions; see
-    /// [`MemoryPlan::loans`](memory::MemoryPlan::loans).
+    /// What can still be borrowed; see [`MemoryPlan::loans`](memory::MemoryPlan::loans).
     pub fn unused_bytes(&self) -> u64 {
-        self.unused_bytes.load(Relaxed).saturating_sub(self.deleting_bytes.load(Relaxed))
+        self.unused_bytes.load(Relaxed).saturating_sub(self.lent_bytes.load(Relaxed))
+    }
+
+    /// Changes what one borrower has.
+    pub fn change_lent_bytes(&self, before: u64, now: u64) {
+        change(&self.lent_bytes, before, now);
+    }
+
+    pub(crate) fn forwarded_bytes_max(&self) -> usize {
+        self.forwarded_bytes_max.load(Relaxed) as usize
     }
 
     /// Whether this member has no memory for further writes. That rejects none by itself: the leader
@@ -125,6 +142,7 @@ impl MemoryUse {
     /// Changes what one deletion has reserved.
     pub(crate) fn change_deleting_bytes(&self, before: u64, now: u64) {
         change(&self.deleting_bytes, before, now);
+        self.change_lent_bytes(before, now);
     }
 
     pub(crate) fn leased_bytes(&self) -> u64 {

@@ -1,11 +1,10 @@
 //! The store's total bytes in use, which is checked against the quota. Each core reports its
 //! changes at the end of a turn.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
 
 use cored_store::tenants::MeterTable;
-use cored_store::watch::{HubConfig, WatchBudgets};
 
 use super::memory_use::MemoryUse;
 use super::pins::Pins;
@@ -20,7 +19,6 @@ pub struct Usage {
     /// Negative if there is no quota.
     quota_bytes: AtomicI64,
     pub memory: MemoryUse,
-    watch_budgets: OnceLock<WatchBudgets>,
     /// How much of its limits each user and prefix has used.
     pub meters: MeterTable,
     pub(super) pins: Arc<Pins>,
@@ -32,7 +30,6 @@ impl Default for Usage {
             bytes: 0.into(),
             quota_bytes: (-1).into(),
             memory: MemoryUse::default(),
-            watch_budgets: OnceLock::new(),
             meters: MeterTable::default(),
             pins: Arc::default(),
         }
@@ -54,13 +51,6 @@ impl Usage {
     pub fn make_space(&self, bytes: i64) -> bool {
         let wanted = self.bytes_in_use().saturating_add(bytes);
         self.pins.make_space(wanted, self.quota_bytes.load(Relaxed))
-    }
-
-    /// What the cores' hubs share. All pass the same arguments.
-    pub(crate) fn watch_budgets(&self, config: &HubConfig, cores: u16) -> &WatchBudgets {
-        let HubConfig { responses_bytes_max, watchers_max, .. } = *config;
-        self.watch_budgets
-            .get_or_init(|| WatchBudgets::new(responses_bytes_max, watchers_max, cores.into()))
     }
 
     /// Whether the bytes in use exceed half of the quota. False if there is no quota.

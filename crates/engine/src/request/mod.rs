@@ -23,7 +23,7 @@ use cored_store::tenants::Limit;
 use cored_store::txn::{Allowance, TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
 
-pub use slice::{LargeRange, ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
+pub use slice::{LargeRange, ReadLimits, SLICE_BYTES, Slice, SliceOutput, SliceReply, SortBounds};
 pub use table::*;
 
 /// Identifies a request on the core of its client's connection. It is unique only on that core.
@@ -104,6 +104,12 @@ pub enum Needs {
 }
 
 impl Request {
+    /// Whether it renews leases. Such a request waits for no write, and for no entry of the log.
+    #[inline]
+    pub fn is_renewal(&self) -> bool {
+        matches!(self, Request::LeaseKeepAlive { .. } | Request::CheckedKeepAlive { .. })
+    }
+
     #[inline]
     pub fn needs(&self) -> Needs {
         match self.responder() {
@@ -114,6 +120,7 @@ impl Request {
                 Request::Txn(_)
                 | Request::ConfirmPermit
                 | Request::LeaseKeepAlive { .. }
+                | Request::CheckedKeepAlive { .. }
                 | Request::LeaseTimeToLive { .. }
                 | Request::LeaseLeases
                 | Request::CheckLeaseKeys { .. } => Needs::Leader,
@@ -358,7 +365,11 @@ impl ReplyBody {
     /// Whether this can be the reply to `request`. Used to validate replies from other members.
     pub fn matches(&self, request: &Request) -> bool {
         match (request, self) {
-            (Request::LeaseKeepAlive { ids }, ReplyBody::Ttls(all)) => all.len() == ids.len(),
+            (
+                Request::LeaseKeepAlive { ids } | Request::CheckedKeepAlive { ids, .. },
+                ReplyBody::Ttls(all),
+            ) => all.len() == ids.len(),
+            (Request::CheckedKeepAlive { .. }, body) => matches!(body, ReplyBody::Done),
             _ => request.has_reply_type(self),
         }
     }

@@ -14,6 +14,9 @@ use cored_store::types::{KeyRange, Revision};
 
 use crate::order::Pin;
 
+/// The usual size of the rows in one slice.
+pub const SLICE_BYTES: usize = 256 << 10;
+
 /// How much of a range a core reads in one step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadLimits {
@@ -51,6 +54,7 @@ impl LargeRange {
             at: *self.pin,
             keys,
             rows_max: usize::MAX,
+            bytes_max: SLICE_BYTES,
             output: SliceOutput::Encoded,
             allows_large_rows: true,
         }
@@ -68,6 +72,8 @@ pub struct Slice {
     pub keys: KeyRange,
     /// The most rows to return.
     pub rows_max: usize,
+    /// Encoded rows end with the one that reaches this size.
+    pub bytes_max: usize,
     pub output: SliceOutput,
     /// Whether the caller has reserved memory for *large* rows, which exceed 4 MiB; see
     /// [`SliceReply::has_large_row`].

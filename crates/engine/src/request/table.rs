@@ -93,6 +93,10 @@ requests! {
         /// Check that none of the leases has a forbidden key. `None` checks all leases.
         CheckLeaseKeys { leases: Option<Vec<LeaseId>>, forbidden: Arc<ForbiddenKeys> }
             -> (), Leader, None;
+        /// `CheckLeaseKeys`, and if that passes `LeaseKeepAlive`, whose reply it then has. A cluster
+        /// of release 0.6 may only do the check, and reply with [`ReplyBody::Done`].
+        CheckedKeepAlive { ids: Vec<LeaseId>, forbidden: Arc<ForbiddenKeys> }
+            -> ReplyBody, Leader, None;
         /// Compute etcd's HashKV digest. Revision 0 means the current one.
         HashKv { revision: i64 } -> HashReply, ThisSlowly, None;
         /// etcd's `Maintenance.Hash`. Here it is the HashKV digest at the current revision.
@@ -151,6 +155,7 @@ variants! { Request {
     24 Downgrade { to },
     25 Limits(limits),
     26 HashContent { revision },
+    29 CheckedKeepAlive { ids, forbidden },
     flat Members,
     never Slice Watermark Import PeerHash ConfirmPermit Defragment Roster,
 } }

@@ -128,6 +128,7 @@ pub fn request(request: &Request, sender: Sender) -> Result<(), InvalidRequest> 
             lease(*id, *ttl_s)
         }
         Request::LeaseRevoke { id: _, forbidden }
+        | Request::CheckedKeepAlive { ids: _, forbidden }
         | Request::CheckLeaseKeys { leases: _, forbidden } => forbidden_keys(forbidden),
         Request::Alarm(request) => alarm(request),
         Request::Limits(limits) => limits.iter().try_for_each(limit),

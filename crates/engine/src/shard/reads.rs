@@ -22,9 +22,6 @@ use super::Shard;
 use super::evaluate::Context;
 use crate::request::{ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
 
-/// Approximate size of the rows in one slice.
-pub const SLICE_BYTES: usize = 256 << 10;
-
 /// A slice copies a row above this size only if [`Slice::allows_large_rows`] is set.
 const LARGE_ROW_BYTES: usize = 4 << 20;
 
@@ -282,7 +279,7 @@ impl Shard {
                     }
                 }
             }
-            let is_full = reply.rows >= slice.rows_max || reply.bytes >= SLICE_BYTES as u64;
+            let is_full = reply.rows >= slice.rows_max || reply.bytes >= slice.bytes_max as u64;
             // Without encoding, the scan continues in order to count the remaining rows.
             !(encodes && is_full)
         });

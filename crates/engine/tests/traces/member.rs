@@ -18,13 +18,12 @@ use cored_store::types::{CoreId, LaneId, Position};
 use cored_store::watch::HubConfig;
 
 const HUB: HubConfig = HubConfig {
-    watchers_max: 1,
     cluster_id: 1,
     member_id: 1,
     max_request_bytes: 1 << 20,
     progress_notify_ms: 600_000,
-    waiting_bytes_max: 1 << 20,
-    responses_bytes_max: 1 << 20,
+    unread_bytes: 1 << 20,
+    reads_max: 16,
     history_bytes: 1 << 20,
 };
 

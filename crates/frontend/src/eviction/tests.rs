@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use cored_api::request_queue::{Identity, RequestQueue};
-use cored_api::shares::response_memory::{Account, Memory};
+use cored_api::shares::memory::{Account, Memory};
 use cored_api::shares::{MemberShares, Shares};
 use futures_lite::future::block_on;
 
@@ -31,7 +29,7 @@ fn cores<const N: usize>() -> [Core; N] {
     std::array::from_fn(|_| {
         let shares = Shares::new(Arc::clone(&member));
         let registry = Registry::new(handles.next().expect("one per core"));
-        Core { registry, memory: Memory::new(shares, Duration::MAX, Duration::MAX) }
+        Core { registry, memory: Memory::new(shares, Duration::MAX) }
     })
 }
 
@@ -101,7 +99,7 @@ fn the_others_wait_until_the_picked_connections_are_closed() {
 fn only_the_connections_themselves_count_toward_their_budget() {
     let [core] = cores();
     let account = core.account(1);
-    let _response = block_on(account.reserve(9 * MIB)).start_sending(9 * MIB);
+    let _response = block_on(account.reserve(9 * MIB));
     let all = [core.registry.register(&Rc::new(Footprint::new(&account))), core.connect(2, 100)];
     core.registry.apply(Relief { bytes: 1, cause: Cause::Budget });
     assert_eq!(all.each_ref().map(verdict), [Read, Close]);
@@ -148,21 +146,15 @@ fn a_stalled_core_delays_the_others_only_once() {
 }
 
 #[test]
-fn a_connection_holds_its_requests_responses_and_unread_events() {
+fn a_connection_holds_its_requests_and_responses() {
     let [core] = cores();
     let account = core.account(1);
     let footprint = Footprint::new(&account);
     let idle = footprint.bytes();
     let request = account.hold_request(100_000).expect("it fits");
     let response = block_on(account.reserve(20_000)).start_sending(20_000);
-    let queue = RequestQueue::new(Identity::default());
-    let stream = queue.watch(&account);
-    let (id, _) = queue.take(true).watch.remove(0);
-    queue.deliver_watch(id, Bytes::from(vec![7; 3000]).into());
-    assert_eq!(footprint.bytes() - idle, 123_000);
-    stream.received(1000);
-    assert_eq!(footprint.bytes() - idle, 122_000);
-    drop((request, response, stream));
+    assert_eq!(footprint.bytes() - idle, 120_000);
+    drop((request, response));
     assert_eq!(footprint.bytes(), idle);
 }
 

@@ -20,6 +20,9 @@ use crate::clock::Sleep;
 use crate::deadline;
 use crate::grpc::with_headers;
 
+/// What a stream prepares while it waits for its turn on the connection.
+const TURN_BYTES: usize = 64 << 10;
+
 /// A handle to one stream of a connection. Clones refer to the same stream.
 #[derive(Clone)]
 pub(crate) struct Exchange {
@@ -97,6 +100,7 @@ impl Exchange {
             if ready!(self.wire.with(|it| it.poll_sent(self.id, cx))).is_err() {
                 return Poll::Ready(());
             }
+            body.set_window(self.wire.connection.borrow().send_window(self.id, TURN_BYTES));
             let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
                 return self.wire.with(|it| it.poll_gone(self.id, cx)).map(drop);
             };

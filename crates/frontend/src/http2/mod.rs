@@ -14,7 +14,6 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use cored_api::shares::response_memory::Reservation;
 use cored_api::status::{Code, Status};
 use cored_http2::{Connection, End, Head, NewRequest, PeerLimits};
 use cored_proto::call::CLUSTER_METADATA;
@@ -191,7 +190,7 @@ pub(super) async fn serve<C: Service>(
         moving: None,
         stays_until: now,
         failed_moves: 0,
-        unread: None,
+        is_backed_up: false,
         streams: 0,
         available_streams: 0,
         has_rejected: false,
@@ -223,8 +222,8 @@ struct Driver<'a, C> {
     /// No move is attempted before this time, because the last one has timed out.
     stays_until: Instant,
     failed_moves: u32,
-    /// While output is backed up: its size at the client's last progress, and the stall timer.
-    unread: Option<(usize, Reservation)>,
+    /// Whether so much output is pending that the client is not read.
+    is_backed_up: bool,
     /// How many of the core's open streams belong to this connection.
     streams: usize,
     /// How many more streams this connection may open before its limit is recomputed.
@@ -321,9 +320,8 @@ impl<C: Service> Driver<'_, C> {
         let table_bytes = self.wire.parked.memory_bytes();
         let bytes = connection.memory_bytes() + table_bytes + self.socket.buffer_bytes();
         self.origin.footprint.report(self.streams, bytes);
-        drop(connection);
-        self.track_backlog(waiting_bytes);
-        waiting_bytes < WAITING_BYTES_MAX
+        self.is_backed_up = waiting_bytes >= WAITING_BYTES_MAX;
+        !self.is_backed_up
     }
 
     /// Does what is due, and sets the alarm for the rest. Any output wakes the task.
@@ -365,7 +363,7 @@ impl<C: Service> Driver<'_, C> {
         let tasks = Rc::strong_count(&self.wire.recent_tasks.take()) - 1;
         let unary = self.wire.parked.len() + self.unstarted.len() + tasks;
         let can_move = now >= self.stays_until
-            && self.unread.is_none()
+            && !self.is_backed_up
             && self.wire.streaming.movable().is_some_and(|streaming| open == unary + streaming);
         let load = share(&self.origin.memory).take_spent();
         if let Some(core) = self.front.incoming.report(load, can_move, now) {
@@ -419,16 +417,6 @@ impl<C: Service> Driver<'_, C> {
             let held = self.origin.memory.hold_request(call.state.metadata_bytes());
             let exchange = Exchange::new(self.wire, call.stream, held.ok().flatten());
             calls::resume(self.front, self.origin, call, exchange);
-        }
-    }
-
-    /// Tracks backed-up output. As with a large response, a client that stalls for minutes is
-    /// disconnected.
-    fn track_backlog(&mut self, waiting_bytes: usize) {
-        if waiting_bytes < WAITING_BYTES_MAX {
-            self.unread = None;
-        } else if self.unread.as_ref().is_none_or(|(before, _)| waiting_bytes < *before) {
-            self.unread = Some((waiting_bytes, self.origin.memory.start_sending_events()));
         }
     }
 

@@ -4,6 +4,7 @@
 
 mod chunked;
 mod encoding;
+mod lines;
 mod read;
 mod split;
 mod write;
@@ -15,25 +16,25 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use cored_api::shares::response_memory::Reservation;
+use cored_api::shares::memory::Reservation;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
 use cored_api::{Call, Caller, Response as Message};
 use cored_proto::Kind;
 use cored_proto::shape::{self, Shape};
 use futures_lite::future::or;
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
 
 use super::body::Body;
-use super::chunk::Chunk;
 use super::chunked::{ChunkedBody, Format};
 use super::clock::Sleep;
 use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
-use super::relay::{Relay, StreamEncoder};
+use super::relay::Relay;
 use super::{CallMeter, ConnectionInfo, Front, Service, deadline, grpc};
 use encoding::Encoding;
+use lines::{Lines, error_line};
 use split::Splitter;
 
 pub(super) use chunked::ChunkedJson;
@@ -160,6 +161,7 @@ async fn streaming<C: Service, B: IncomingBody>(
     due: Option<Sleep>,
 ) -> Response<Body> {
     let (responses, replies) = stream::pair();
+    let memory = caller.memory.clone();
     let has_one_request = call.method.kind() == Kind::ServerStream;
     // Invalid JSON fails the stream.
     let receive = async move |bytes_max| {
@@ -178,7 +180,7 @@ async fn streaming<C: Service, B: IncomingBody>(
     };
     let handler =
         Rc::clone(&front.calls).stream(Call::new(call.method, caller), receive, responses);
-    let lines = Box::new(Lines(forms));
+    let lines = Box::new(Lines::new(forms, &memory));
     let mut relay = Relay::new(call, Box::pin(handler), replies, lines, &front.stop, due);
     // Delay the status line until the first message, so that a stream that fails before then gets
     // an HTTP error status.
@@ -278,39 +280,6 @@ impl<B: IncomingBody> ValueReader<B> {
         self.have.take();
         receiving::discard(&mut self.body).await;
     }
-}
-
-/// Writes each message of a stream as one line of JSON. Each line gets its own HTTP chunk, as in
-/// etcd: clients such as etcd3gw parse every chunk as one JSON document.
-struct Lines(JsonSchema);
-
-impl StreamEncoder for Lines {
-    fn chunk(&self, output: &mut stream::Requests) -> (Chunk, usize) {
-        let message = output.pop().expect("a message is queued");
-        let mut out = BytesMut::with_capacity(2 * message.len() + 256);
-        out.extend_from_slice(b"{\"result\":");
-        match write::message(&message, self.0.output, self.0.encoding, &mut out) {
-            Ok(()) => out.extend_from_slice(b"}\n"),
-            Err(failure) => {
-                out.clear();
-                error_line(&encoding_status(failure), &mut out);
-            }
-        }
-        (Chunk::plain(out.freeze()), 1)
-    }
-
-    fn end(&self, status: Option<&Status>, out: &mut BytesMut) -> Option<HeaderMap> {
-        if let Some(status) = status {
-            error_line(status, out);
-        }
-        None
-    }
-}
-
-fn error_line(status: &Status, out: &mut BytesMut) {
-    out.extend_from_slice(b"{\"error\":");
-    error_object(status, out);
-    out.extend_from_slice(b"}\n");
 }
 
 fn error_object(status: &Status, out: &mut BytesMut) {

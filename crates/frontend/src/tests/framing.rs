@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use cored_api::shares::response_memory::{Account, Memory};
+use cored_api::shares::memory::{Account, Memory};
 use cored_api::shares::{MemberShares, Pools, Shares};
 use cored_api::status::Status;
 use futures_lite::future::block_on;
@@ -33,8 +33,8 @@ impl Body for ChunkedRequest {
 }
 
 fn memory(request_bytes: usize, pause_max: Duration) -> Memory {
-    let sizes = Pools { responses: 0, requests: request_bytes, connections: 1 << 20 };
-    Memory::new(Shares::new(MemberShares::new(sizes, 1)), Duration::MAX, pause_max)
+    let sizes = Pools { responses: 0, local: 0, requests: request_bytes, connections: 1 << 20 };
+    Memory::new(Shares::new(MemberShares::new(sizes, 1)), pause_max)
 }
 
 fn account(request_bytes: usize) -> Account {
@@ -129,8 +129,8 @@ fn a_message_beyond_the_share_waits_until_there_is_memory() {
     assert!(!budget.partial_request().try_reserve(5000), "it would overtake");
     assert!(budget.partial_request().try_reserve(4000), "a small one never waits");
     assert!(
-        memory.account(None).partial_request().try_reserve(5000),
-        "nor does another connection"
+        memory.account(Some(([10, 0, 0, 1], 1).into())).partial_request().try_reserve(5000),
+        "nor does another client"
     );
     drop(earlier);
     memory.serve(Waker::noop());
@@ -152,17 +152,18 @@ fn one_connection_leaves_a_third_of_the_budget_to_others() {
 
 #[test]
 fn a_stalled_request_is_evicted_only_for_one_that_waits_on_any_core() {
-    let sizes = Pools { responses: 0, requests: 100_000, connections: 1 << 20 };
+    let sizes = Pools { responses: 0, local: 0, requests: 100_000, connections: 1 << 20 };
     let member = MemberShares::new(sizes, 2);
-    let [one, other] = [member.clone(), member]
-        .map(|member| Memory::new(Shares::new(member), Duration::MAX, Duration::ZERO));
+    let [one, other] =
+        [member.clone(), member].map(|member| Memory::new(Shares::new(member), Duration::ZERO));
     let mut stalled = one.account(None).partial_request();
-    assert!(stalled.try_reserve(80_000));
+    assert!(stalled.try_reserve(100_000));
     assert!(one.serve(Waker::noop()).is_some(), "it must check again");
     stalled.received(1).expect("nothing waits");
     let mut new = other.account(None).partial_request();
     let mut waits = pin!(new.reserve(80_000, 0));
     assert!(poll(waits.as_mut()).is_pending());
+    other.serve(Waker::noop());
     one.serve(Waker::noop());
     assert!(stalled.received(1).is_err());
     other.serve(Waker::noop());

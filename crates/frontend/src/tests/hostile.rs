@@ -173,7 +173,7 @@ fn incomplete_headers_time_out() {
 fn unfinished_requests_do_not_block_others() {
     let limits = FrontLimits {
         pools: Pools { requests: 300_000, ..FrontLimits::default().pools },
-        partial_pause_max: Duration::from_millis(20),
+        stall_timeout: Duration::from_millis(20),
         ..FrontLimits::default()
     };
     let server = TestServer::with(limits);
@@ -204,7 +204,7 @@ fn requests_beyond_the_share_wait_and_none_is_rejected() {
         pools: Pools { requests: 300_000, ..FrontLimits::default().pools },
         first_window_bytes: 16 << 10,
         // No pause of a busy machine may count as a stall.
-        partial_pause_max: Duration::from_secs(3600),
+        stall_timeout: Duration::from_secs(3600),
         ..FrontLimits::default()
     });
     let message = Bytes::from([&b"\0\0\x03\x0d\x40"[..], &[7; 200_000]].concat());

@@ -241,10 +241,16 @@ fn a_chunked_response_is_one_message() {
     assert_eq!(response.body[..5], [&[0][..], &2_000_000_u32.to_be_bytes()].concat());
 }
 
+/// Its connections have no memory to spare, so their responses stay in the pool.
+fn impatient_server() -> TestServer {
+    let default = FrontLimits::default();
+    let pools = cored_api::shares::Pools { connections: 0, ..default.pools };
+    TestServer::with(FrontLimits { stall_timeout: Duration::from_millis(1), pools, ..default })
+}
+
 #[test]
 fn a_client_that_stalls_on_a_response_is_disconnected() {
-    let response_timeout = Duration::from_millis(1);
-    let server = TestServer::with(FrontLimits { response_timeout, ..FrontLimits::default() });
+    let server = impatient_server();
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let other = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
@@ -263,8 +269,7 @@ fn a_client_that_stalls_on_a_response_is_disconnected() {
 
 #[test]
 fn a_client_that_stalls_on_a_page_is_disconnected() {
-    let response_timeout = Duration::from_millis(1);
-    let server = TestServer::with(FrontLimits { response_timeout, ..FrontLimits::default() });
+    let server = impatient_server();
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let page = http::Request::get("http://x/").body(()).expect("a request");
@@ -278,8 +283,7 @@ fn a_client_that_stalls_on_a_page_is_disconnected() {
 
 #[test]
 fn a_client_that_stalls_over_http1_is_disconnected() {
-    let response_timeout = Duration::from_millis(1);
-    let server = TestServer::with(FrontLimits { response_timeout, ..FrontLimits::default() });
+    let server = impatient_server();
     let mut stream = server.connect();
     // More than the socket buffers can hold.
     stream.write_all(&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2000)).expect("sent");

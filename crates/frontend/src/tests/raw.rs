@@ -49,7 +49,11 @@ pub(super) fn range(request: Bytes) -> Response {
         return whole([head.encode_to_vec(), row.encode_to_vec()].concat());
     }
     let chunks = [head, row].map(|chunk| Ok(Bytes::from(chunk.encode_to_vec())));
-    Response::Large(LargeResponse { len_bytes: 0, chunks: Box::pin(stream::iter(chunks)) })
+    Response::Large(LargeResponse {
+        window: Default::default(),
+        len_bytes: 0,
+        chunks: Box::pin(stream::iter(chunks)),
+    })
 }
 
 fn whole(message: Vec<u8>) -> Response {

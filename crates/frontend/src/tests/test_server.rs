@@ -64,13 +64,17 @@ impl Echo {
                 pending().await
             }
             "HashKV" => {
-                let held = caller.memory.reserve(1).await;
+                let held = caller.memory.reserve(10_000).await.start_sending(10_000);
                 let chunks = stream::unfold(0, move |n| {
-                    held.record_progress();
+                    held.received(10_000);
                     ready((n < 200).then(|| (Ok::<_, Status>(Bytes::from(vec![7; 10_000])), n + 1)))
                 });
                 let chunks = Box::pin(chunks);
-                Ok(Response::Large(LargeResponse { len_bytes: 2_000_000, chunks }))
+                Ok(Response::Large(LargeResponse {
+                    len_bytes: 2_000_000,
+                    chunks,
+                    window: Default::default(),
+                }))
             }
             "Hash" => Ok(Bytes::from(format!("{:?}", std::thread::current().id())).into()),
             "Range" => Ok(raw::range(request)),

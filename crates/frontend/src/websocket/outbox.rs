@@ -7,7 +7,7 @@ use std::io;
 use std::pin::Pin;
 
 use bytes::Buf as _;
-use cored_api::shares::request_memory::PartialRequest;
+use cored_api::shares::memory::PartialRequest;
 use http_body::Body as _;
 use tungstenite::protocol::frame::coding::{CloseCode, Control};
 

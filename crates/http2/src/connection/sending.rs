@@ -58,6 +58,16 @@ impl<D: Buf> Connection<D> {
         }
     }
 
+    /// How much the stream could send now. While it waits only for other streams or for the
+    /// connection's window, that is `turn_bytes`.
+    #[inline]
+    pub fn send_window(&self, id: u32, turn_bytes: usize) -> usize {
+        let Some(stream) = self.streams.get(&id) else { return 0 };
+        let own = (self.stream_window + stream.window_offset).max(0) as usize;
+        let shared = if self.queue.is_empty() { self.window.max(0) as usize } else { 0 };
+        own.min(shared.max(turn_bytes))
+    }
+
     /// Stops adding data to the output once it has `bytes`, or the default if that is `None`. The
     /// rest stays in its chunks.
     #[inline]

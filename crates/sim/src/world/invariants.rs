@@ -246,10 +246,8 @@ impl World {
         let memberships = later.chain([&membership]).collect();
         // The client's next request at this member must see the effect, even if it is serializable.
         // A renewal or a confirmation waits for no entries, and a removed member gets no more.
-        let is_waiting = !matches!(
-            request,
-            Request::LeaseKeepAlive { .. } | Request::ConfirmPermit | Request::Members(_)
-        );
+        let is_waiting = !matches!(request, Request::ConfirmPermit | Request::Members(_))
+            && !request.is_renewal();
         if reply.is_ok() && is_waiting {
             let reached = self.members[place.0].order.position();
             points = &points[..points.partition_point(|point| point.at <= reached).max(1)];
@@ -351,27 +349,22 @@ impl World {
     /// If none of a member's cores has work, gives one an extra turn at the same time. That turn must
     /// have nothing for a client. Otherwise a wake-up was lost, which the next tick would hide.
     pub(super) fn check_wake_ups(&mut self, member: usize) -> Result<(), Violation> {
-        let Member { cores, release, sizes, .. } = &mut self.members[member];
-        // A watcher that waits for memory on another core continues at its next tick.
-        let shares_memory = cores.len() > 1 && sizes.limits_watch_responses();
+        let Member { cores, release, .. } = &mut self.members[member];
         let sleeps =
             |it: &Core| it.phase == Phase::Resting && !it.wants_turn() && !it.is_at_barrier();
         if !cores.iter().all(sleeps) {
             return Ok(());
         }
         let at = self.random.index(cores.len());
-        // The memory of a response is free immediately here, but only its receipt wakes the core.
-        let awaits_receipt = self.unreceived.iter().any(|(place, ..)| *place == (member, at));
-        if self.paused.contains(&(member, at)) || awaits_receipt {
+        if self.paused.contains(&(member, at)) {
             return Ok(());
         }
         let Core { who, engine, fx, phase, .. } = &mut cores[at];
-        let may_await_memory = shares_memory && engine.watch_counts().slow > 0;
         engine.begin();
         // The engine's time never goes backward.
         release.run(|| engine.flush(0, fx));
         *phase = Phase::Stepped;
-        if fx.replies.is_empty() && (fx.watch.is_empty() || may_await_memory) {
+        if fx.replies.is_empty() && fx.watch.is_empty() {
             return Ok(());
         }
         let replies = &fx.replies;

@@ -13,7 +13,7 @@ use cored_store::probe;
 use cored_store::redo::Configuration;
 use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, Revision};
-use cored_store::watch::{StreamId, WatchInput};
+use cored_store::watch::StreamId;
 use cored_wal::testing::Crash;
 use prost::Message as _;
 
@@ -112,8 +112,10 @@ pub struct World {
     failed_requests: BTreeSet<u64>,
     /// The open watch streams.
     streams: BTreeMap<u64, watches::Stream>,
-    /// Watch response bytes that slow clients have not yet received.
-    unreceived: Vec<(CoreIndex, StreamId, bytes::Bytes)>,
+    /// The memory of the watch responses that slow clients have not yet received.
+    unreceived: Vec<(CoreIndex, StreamId, usize)>,
+    /// By stream, the parts that have arrived of a message.
+    partial_messages: BTreeMap<u64, Vec<u8>>,
     /// Whether a checkpoint is corrupt, which permits `Corrupt` errors.
     is_corrupt: bool,
     /// Whether a read of values has failed, which permits them too.
@@ -189,6 +191,7 @@ impl World {
             failed_requests: BTreeSet::new(),
             streams: BTreeMap::new(),
             unreceived: Vec::new(),
+            partial_messages: BTreeMap::new(),
             is_corrupt: false,
             has_failed_read: false,
             was_full: false,
@@ -427,10 +430,7 @@ impl World {
                 Effect::Background(work) => self.queue_job(place, work),
             }
         }
-        let watch =
-            watch.into_iter().flat_map(|(id, run)| run.into_messages().map(move |it| (id, it)));
-        for (stream, bytes) in watch {
-            let bytes_sent = bytes.len();
+        for (stream, bytes) in self.send_watch_responses(place, watch)? {
             // The checker keeps the events, so they must not refer to the member's memory.
             let response = pb::WatchResponse::decode(&bytes[..]).expect("well encoded");
             self.note(response.header.as_ref().map_or(0, |header| header.revision) as u64);
@@ -439,12 +439,8 @@ impl World {
             self.restarts.saw(member, Revision(shown));
             if self.is_checked() {
                 self.check_published(place, Revision(shown))?;
+                self.check_cancellation(stream.0, &response)?;
                 self.checker.watched(stream.0, response)?;
-            }
-            if stream.0 % 3 == 0 {
-                self.unreceived.push((place, stream, bytes));
-            } else {
-                self.input(place, Input::Watch(stream, WatchInput::Sent { bytes: bytes_sent }));
             }
         }
         suspended.into_iter().for_each(|(stream, state)| self.resume_watch(member, stream, state));

@@ -3,12 +3,15 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use cored_engine::Input;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::ROOT;
 use cored_store::tenants::Kind;
 use cored_store::types::Revision;
-use cored_store::watch::{Counts, StreamError, StreamId, SuspendedStream, WatchInput};
+use cored_store::watch::{
+    Connection, Counts, MessageRun, StreamError, StreamId, SuspendedStream, WatchInput,
+};
 use pb::watch_request::RequestUnion;
 
 use super::finish::EarlyStop;
@@ -26,6 +29,9 @@ const WATCHERS_MAX: usize = 3;
 
 /// A client sends no further request while this many on its stream have no response.
 const PENDING_MAX: usize = 12;
+
+/// The streams whose IDs are multiples of this have slow clients.
+const SLOW_EVERY: u64 = 3;
 
 #[derive(Clone, Copy)]
 pub(super) struct Stream {
@@ -131,12 +137,35 @@ impl World {
         let has_cause = match error {
             StreamError::AccessChanged => self.checker.stream(id).is_forbidden(),
             StreamError::Corrupt => self.is_corrupt || self.has_failed_read,
-            StreamError::NoMemory | StreamError::TooLarge | StreamError::TooManyRequests => false,
+            StreamError::Compacted => self.may_lose_history(id),
+            StreamError::TooLarge => false,
         };
         if !has_cause && self.is_checked() {
             return Err(Violation::new(format!("watch {id} fails without a reason: {error:?}")));
         }
         self.forget_stream(id);
+        Ok(())
+    }
+
+    /// Whether a stream's client is slow, or a lack of room may have revoked the pins.
+    fn may_lose_history(&self, id: u64) -> bool {
+        id.is_multiple_of(SLOW_EVERY) || self.was_full
+    }
+
+    /// A compaction must not cancel a watcher that was live, and whose client has kept up.
+    pub(super) fn check_cancellation(
+        &mut self,
+        id: u64,
+        response: &pb::WatchResponse,
+    ) -> Result<(), Violation> {
+        if response.compact_revision > 0
+            && !self.may_lose_history(id)
+            && self.checker.stream(id).has_started_live(response.watch_id)
+        {
+            return Err(Violation::new(format!(
+                "a compaction cancels a live watcher of watch {id}"
+            )));
+        }
         Ok(())
     }
 
@@ -155,7 +184,38 @@ impl World {
 
     fn receive_watch_response(&mut self, at: usize) {
         let (place, stream, bytes) = self.unreceived.remove(at);
-        self.input(place, Input::Watch(stream, WatchInput::Sent { bytes: bytes.len() }));
+        let window_bytes = [0, 100, 4000, 1 << 20][(stream.0 / SLOW_EVERY % 4) as usize];
+        self.input(place, Input::Watch(stream, WatchInput::Sent { bytes, window_bytes }));
+    }
+
+    /// Acts as the transport for a turn's responses. Returns the messages that are complete.
+    pub(super) fn send_watch_responses(
+        &mut self,
+        place: CoreIndex,
+        runs: Vec<(StreamId, MessageRun)>,
+    ) -> Result<Vec<(StreamId, Bytes)>, Violation> {
+        let mut messages = Vec::new();
+        for (stream, run) in runs {
+            self.unreceived.push((place, stream, run.memory_bytes()));
+            if !stream.0.is_multiple_of(SLOW_EVERY) {
+                self.receive_watch_response(self.unreceived.len() - 1);
+            }
+            let mut message = self.partial_messages.remove(&stream.0).unwrap_or_default();
+            let offset = run.part().map_or(0, |part| part.offset as usize);
+            expect_equal("the offset of a watch response", &offset, &message.len())?;
+            let Some(part) = run.part() else {
+                messages.extend(run.into_messages().map(|message| (stream, message)));
+                continue;
+            };
+            message.extend(run.split_first().0);
+            if message.len() < part.message_bytes as usize {
+                self.partial_messages.insert(stream.0, message);
+            } else {
+                expect_equal("a message's length", &message.len(), &(part.message_bytes as usize))?;
+                messages.push((stream, message.into()));
+            }
+        }
+        Ok(messages)
     }
 
     /// Continues a stream on any core of its member, after the last responses from its old core.
@@ -173,7 +233,7 @@ impl World {
         let mut unread_bytes = 0;
         for (at, _, bytes) in self.unreceived.iter_mut().filter(|(_, of, _)| *of == id) {
             *at = place;
-            unread_bytes += bytes.len();
+            unread_bytes += *bytes;
         }
         self.send_on_stream(id.0, open(id.0));
         self.send_on_stream(id.0, WatchInput::Resume { state, unread_bytes });
@@ -249,7 +309,7 @@ fn reached_by_all_turns(member: &Member) -> Revision {
 
 /// Every two streams share a connection.
 fn open(id: u64) -> WatchInput {
-    WatchInput::Open { client: id / 2, owner: id / 4 }
+    WatchInput::Open(Connection::new(id / 2, id / 4, None))
 }
 
 fn request(union: RequestUnion) -> WatchInput {

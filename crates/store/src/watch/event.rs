@@ -1,6 +1,8 @@
 //! A watch event. It is encoded once, and the bytes are copied into each distinct response.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use std::ops::Range;
+
+use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::mvcc::{Value, VersionId, VersionRef};
@@ -139,6 +141,16 @@ impl Event {
         out.put_u8(EVENTS_TAG);
         encode_varint(encoded.len() as u64, out);
         out.put_slice(encoded);
+    }
+
+    /// Writes only these bytes of what [`Event::put_field`] writes.
+    pub(super) fn put_field_part(&self, out: &mut BytesMut, previous: bool, part: Range<usize>) {
+        let encoded = self.encoded(previous);
+        let mut start = [EVENTS_TAG; 11];
+        encode_varint(encoded.len() as u64, &mut &mut start[1..]);
+        let mut field = start[..field_len(encoded.len()) - encoded.len()].chain(encoded);
+        field.advance(part.start);
+        out.put(field.take(part.len()));
     }
 
     fn encoded(&self, previous: bool) -> &[u8] {

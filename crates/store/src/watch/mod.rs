@@ -12,19 +12,19 @@
 
 mod event;
 mod hub;
+mod outflow;
 mod registry;
 mod response;
 mod round_robin;
 mod run;
-mod shares;
 mod slots;
 mod watcher;
 
 pub use event::Event;
 pub use hub::{Action, Counts, Hub, HubConfig, Now, SuspendedStream};
+pub use outflow::Connection;
 pub use registry::{MovedWatchers, Registry};
-pub use run::MessageRun;
-pub use shares::WatchBudgets;
+pub use run::{MessageRun, Part};
 
 use cored_proto::etcdserverpb as pb;
 
@@ -57,12 +57,10 @@ pub enum StreamError {
     AccessChanged,
     /// A watcher needs a value that is corrupt on this member.
     Corrupt,
-    /// This member cannot hold the events of one revision now.
-    NoMemory,
+    /// A compaction has removed a revision of which the client has received only a part.
+    Compacted,
     /// The events of one revision do not fit in a message.
     TooLarge,
-    /// The client has sent many requests while it had far too many unread responses.
-    TooManyRequests,
 }
 
 /// An event and its recipients on one core.
@@ -73,15 +71,11 @@ pub struct MatchedEvent {
     pub watchers: Vec<u64>,
 }
 
-/// An input from a client's watch stream.
+/// An input from a client's watch stream. The transport must pass on no requests while it has sent
+/// only some [parts](Part) of a revision, and none while it has many responses to send.
 #[derive(Clone, PartialEq, Debug)]
 pub enum WatchInput {
-    Open {
-        /// The connection.
-        client: u64,
-        /// The user or address that the connection belongs to.
-        owner: u64,
-    },
+    Open(Connection),
     /// The client authenticated as this user.
     Identified(Principal),
     Request(pb::WatchRequest),
@@ -89,16 +83,18 @@ pub enum WatchInput {
     Rejected(String),
     /// A create request needs a new login, so the stream must fail.
     LoginOutdated,
-    /// The client has received this many bytes of responses.
     Sent {
+        /// The [memory](MessageRun::memory_bytes) of the responses that have been sent.
         bytes: usize,
+        /// How much more the client would accept. It is 0 until the first such input.
+        window_bytes: usize,
     },
     /// The stream's connection moves to another core. No request follows; see [`Hub::suspend`].
     Suspend,
     /// Continues a stream that was suspended on another core. Sent right after `Open`.
     Resume {
         state: Box<SuspendedStream>,
-        /// The size of the earlier responses that the client has not received yet.
+        /// The memory of the earlier responses that have not been sent yet.
         unread_bytes: usize,
     },
     /// The stream was closed. Nothing more may be sent on it.

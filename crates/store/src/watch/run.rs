@@ -9,9 +9,16 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 /// `WatchResponse.watch_id`: field 2, varint.
 const WATCH_ID_TAG: u8 = 2 << 3;
 
-/// A run stops growing at about this size. Its bytes count as unread until the whole run has been
-/// sent, so a slow client would seem to make no progress on a larger one.
-const RUN_BYTES: usize = 256 << 10;
+/// Says that a run is only a part of a message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Part {
+    /// The length of the whole message.
+    pub message_bytes: u32,
+    /// Where in the message the part starts. It can start and end at any byte.
+    pub offset: u32,
+    /// Whether it completes its revision, which can take several messages.
+    pub is_last: bool,
+}
 
 /// A *run*: one or more consecutive messages of a stream that differ only in their watch ID. Any
 /// single encoded message is a run too.
@@ -26,6 +33,7 @@ pub struct MessageRun {
     more_ids: VecDeque<i64>,
     /// The total length of the messages.
     len_bytes: usize,
+    part: Option<Part>,
 }
 
 impl From<Bytes> for MessageRun {
@@ -40,15 +48,35 @@ impl MessageRun {
     /// five varint fields (11 each, with the tag), and the watch ID (11).
     pub const START_BYTES_MAX: usize = 2 + 5 * 11 + 11;
 
+    /// The memory of each further message.
+    pub(super) const ID_BYTES: usize = size_of::<i64>();
+
     #[inline]
     pub(super) fn new(body: Bytes, id: i64) -> MessageRun {
-        MessageRun { len_bytes: body.len() + id_len(id), body, id, more_ids: VecDeque::new() }
+        let len_bytes = body.len() + id_len(id);
+        MessageRun { len_bytes, body, id, more_ids: VecDeque::new(), part: None }
     }
 
-    /// Appends a message for watch ID `id`, if `body` is the same buffer as this run's and the run
-    /// is not full. Returns whether it did.
+    pub fn of_part(bytes: Bytes, part: Part) -> MessageRun {
+        MessageRun { part: Some(part), ..bytes.into() }
+    }
+
+    /// `None` if the run consists of whole messages.
+    #[inline]
+    pub fn part(&self) -> Option<Part> {
+        self.part
+    }
+
+    /// What the run takes in a queue.
+    #[inline]
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<MessageRun>() + self.body.len() + MessageRun::ID_BYTES * self.more_ids.len()
+    }
+
+    /// Appends a message for watch ID `id`, if `body` is the same buffer as this run's. Returns
+    /// whether it did.
     pub(super) fn try_add(&mut self, body: &Bytes, id: i64) -> bool {
-        let fits = self.body.as_ptr() == body.as_ptr() && self.len_bytes < RUN_BYTES;
+        let fits = self.body.as_ptr() == body.as_ptr();
         if fits {
             self.more_ids.push_back(id);
             self.len_bytes += body.len() + id_len(id);

@@ -1,9 +1,9 @@
 //! The state of a watcher and of a stream, both managed by the [hub](super::hub).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::rc::Rc;
+use std::collections::{BTreeMap, VecDeque};
 
-use super::shares::ClientAccount;
+use super::hub::Transfer;
+use super::outflow::Outflow;
 use super::{Event, StreamId, WatchInput};
 use crate::auth::Principal;
 use crate::tenants::{WatcherQuota, WatcherSlot};
@@ -40,12 +40,8 @@ impl WatchOptions {
 /// How a watcher currently gets its events.
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// Waiting to read history. The read starts once the core may start another one, and the client
-    /// is within its share of the response memory.
+    /// Waiting to read history, until its stream has room and the core may start another read.
     Queued,
-    /// Its stream has too many unread bytes. Resumes when they are down to half of
-    /// `HubConfig::waiting_bytes_max`.
-    Stalled,
     /// Reading history. Registers with the shards once it has caught up to revision `until`.
     Reading { until: Revision },
     /// Registering with the shards. Events that the watermark reaches are buffered in `held` until
@@ -125,42 +121,42 @@ pub(super) struct Stream {
     pub(super) watchers: BTreeMap<i64, usize>,
     /// Where the search for a free watch ID starts, if a create request does not choose one.
     pub(super) next_id: i64,
-    /// The stream's *unread* bytes: responses that the client has not received yet.
-    pub(super) waiting_bytes: usize,
-    /// The account shared by all of the client's streams.
-    pub(super) account: Rc<ClientAccount>,
-    /// Indexes of the watchers in phase `Stalled`.
-    pub(super) stalled: BTreeSet<usize>,
-    /// Whether the latest history read for this stream was large: it returned at least a quarter of
-    /// `HubConfig::history_bytes`. If so, the stream's watchers read one at a time, so that several
-    /// can share the result of a read (see `Hub::start_read`).
+    pub(super) outflow: Outflow,
+    /// When the transport last reported that it had sent responses.
+    pub(super) sent_ms: u64,
+    /// The numbers of the watchers in phase `Queued`, the next one first.
+    pub(super) queued: VecDeque<u64>,
+    /// Whether the stream is in the hub's queue for history reads.
+    pub(super) is_scheduled: bool,
+    /// The number of its history reads in flight.
+    pub(super) reads: usize,
+    pub(super) transfer: Option<Transfer>,
+    /// Whether the latest history read filled a good part of the stream's room. If so, its watchers
+    /// read one at a time, because the results of further reads would be dropped.
     pub(super) has_large_reads: bool,
-    /// Requests and authentication results deferred by backpressure.
+    /// The requests that were on their way when the stream's transfer began.
     pub(super) deferred: VecDeque<WatchInput>,
     pub(super) progress_due_ms: u64,
     /// Scratch space for `Hub::release`: the index, among the output actions, of this stream's
     /// latest `Action::Send` with events. The index may be left over from an earlier call, so
-    /// `send_shared` checks that the action there belongs to this stream.
+    /// the next one checks that the action there belongs to this stream.
     pub(super) last_send: usize,
 }
 
 impl Stream {
-    /// Whether a new request must be deferred. That is the case if the stream has far too many
-    /// unread bytes, because further responses would take unbounded memory. It is also the case if
-    /// an earlier request is deferred, because requests are handled in order.
-    pub(super) fn must_defer(&self, waiting_bytes_max: usize) -> bool {
-        self.waiting_bytes > 2 * waiting_bytes_max || !self.deferred.is_empty()
+    /// Whether the client has received only a part of a revision, so that nothing else may be sent.
+    pub(super) fn is_in_revision(&self) -> bool {
+        self.transfer.as_ref().is_some_and(|transfer| transfer.has_begun)
     }
 
-    /// Counts response bytes as unread.
-    pub(super) fn add(&mut self, bytes: usize) {
-        self.waiting_bytes += bytes;
-        self.account.add(bytes);
+    /// Whether whole responses of `bytes` may be sent now.
+    #[inline]
+    pub(super) fn accepts(&self, bytes: usize) -> bool {
+        self.transfer.is_none() && self.outflow.fits(bytes)
     }
 
-    pub(super) fn received(&mut self, bytes: usize) {
-        let bytes = bytes.min(self.waiting_bytes);
-        self.waiting_bytes -= bytes;
-        self.account.remove(bytes);
+    pub(super) fn may_read(&self) -> bool {
+        let reads_singly = self.has_large_reads || self.transfer.is_some();
+        !self.queued.is_empty() && (self.reads == 0 || !reads_singly) && self.outflow.is_open()
     }
 }

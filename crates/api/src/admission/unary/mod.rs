@@ -60,7 +60,7 @@ struct UnaryCall {
 
 impl Api {
     /// Admits and starts a unary call. `receive` must return the encoded request once there is
-    /// [memory](crate::shares::request_memory) for it, or fail if it exceeds the given number of bytes.
+    /// [memory](crate::shares::memory) for it, or fail if it exceeds the given number of bytes.
     #[inline]
     pub fn unary(
         self: Rc<Api>,

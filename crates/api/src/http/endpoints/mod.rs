@@ -140,7 +140,9 @@ impl Api {
             // Nor would it help one that is catching up.
             let holds = |kind| self.settings.conditions.get(kind).is_some();
             let is_skipped = root == "livez"
-                && [Kind::NoLeader, Kind::CatchingUp, Kind::Starting].into_iter().any(holds);
+                && [Kind::NoLeader, Kind::NotFollowing, Kind::CatchingUp, Kind::Starting]
+                    .into_iter()
+                    .any(holds);
             let result = if is_skipped { Ok(()) } else { self.run_check(check).await };
             if matches!(check, Check::DiskWrite | Check::Standby) && result.is_ok() {
                 continue;

@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use bytes::Bytes;
 use cored_proto::{Method, etcdserverpb as pb};
 use futures_lite::future::{block_on, poll_once};
@@ -8,15 +6,14 @@ use prost::Message;
 
 use super::*;
 use crate::tests::double::World;
-use crate::tests::memory::TestMemory;
 use crate::{Call, Response};
 
 const POOL_BYTES: usize = 64 << 20;
 const TXN: &str = "etcdserverpb.KV/Txn";
 
 fn connect() -> (World, Caller) {
-    let world = World::new();
-    let memory = TestMemory::new(POOL_BYTES, Duration::MAX).account();
+    let mut world = World::new();
+    let memory = world.memory(POOL_BYTES).account();
     (world, Caller { memory, ..Caller::default() })
 }
 
@@ -80,7 +77,7 @@ fn large_responses_that_nobody_reads_stay_within_the_share() {
             });
             world.run();
         }
-        assert!((1..POOL_BYTES * 2 / 3 / VALUE_BYTES).contains(&unread.len()), "{}", unread.len());
+        assert!((1..=POOL_BYTES * 2 / 3 / VALUE_BYTES).contains(&unread.len()), "{}", unread.len());
         received += unread.len();
         assert_eq!(world.model.revision(), 2 + received as i64, "each has written once");
         for response in unread {

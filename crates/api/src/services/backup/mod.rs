@@ -106,7 +106,7 @@ impl Api {
         self.maintain(call, Request::Watermark).await?;
         // From here on, the connection is closed if the client stops receiving for minutes. Start
         // this stall timer only now, because opening the backup can take longer than the timeout.
-        let held = call.memory.reserve(1).await.start_sending_backup();
+        let held = call.memory.reserve(0).await.start_sending_backup();
         let mut left_bytes = backup.len_bytes();
         let mut sha = Sha256::new();
         while left_bytes > 0 {
@@ -121,7 +121,7 @@ impl Api {
                 if !send(responses, left_bytes, blob).await {
                     return Ok(());
                 }
-                held.record_progress();
+                held.received(BLOB_BYTES);
             }
         }
         send(responses, 0, Bytes::copy_from_slice(&sha.finalize())).await;

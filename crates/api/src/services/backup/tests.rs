@@ -103,16 +103,19 @@ fn a_slow_client_applies_backpressure_to_reads() {
     assert!(chunks.read.get() <= 17);
 }
 
-/// The stall timer, which disconnects a client that stops receiving, runs only while `is_sending`.
 #[test]
-fn a_backup_is_being_sent_until_its_client_has_received_it() {
-    let mut world = World::with_backups(Some(Rc::new(ChunkedBackup::new(vec![bytes(512)]))));
-    let memory = TestMemory::new(1 << 20, Duration::MAX).account();
-    let mut stream = world.open(PATH, Caller { memory: memory.clone(), ..Caller::default() });
-    world.send(&stream, &pb::SnapshotRequest::default());
-    assert!(memory.is_sending() && world.serves(&stream));
-    assert_eq!(receive_all(&mut world, &mut stream).len(), 2);
-    assert!(!memory.is_sending());
+fn a_backup_can_stall_until_its_client_has_received_it() {
+    for is_received in [false, true] {
+        let mut world = World::with_backups(Some(Rc::new(ChunkedBackup::new(vec![bytes(512)]))));
+        let memory = TestMemory::new(1 << 20, Duration::ZERO);
+        let account = memory.account();
+        let mut stream = world.open(PATH, Caller { memory: account.clone(), ..Caller::default() });
+        world.send(&stream, &pb::SnapshotRequest::default());
+        if is_received {
+            assert_eq!(receive_all(&mut world, &mut stream).len(), 2);
+        }
+        assert_eq!(memory.closes(&account), !is_received);
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use pb::request_op::Request as Op;
 
 use crate::call::Call;
 use crate::services::key_queue::{FirstKey, Head, KeyQueue, created_at, delete_if, op};
-use crate::shares::response_memory::Reservation;
+use crate::shares::memory::Reservation;
 use crate::status::Status;
 use crate::stream::Responses;
 use crate::{Api, Caller, Response, decode, encode, validate};

@@ -2,8 +2,12 @@
 //! validate, submit one engine request, and encode its reply into an exactly sized buffer. The engine
 //! returns a range's rows already encoded.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
-use cored_engine::request::{RangeReply, RangeResult, ReadLimits, Reply, ReplyBody, Request};
+use cored_engine::request::{
+    LargeRange, RangeReply, RangeResult, ReadLimits, Reply, ReplyBody, Request,
+};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::Permit;
 use cored_store::tenants::Kind;
@@ -19,9 +23,9 @@ use crate::ranges::reader::RangeSummary;
 use crate::request_queue::{InFlight, Replied};
 use crate::services::attempts;
 use crate::shares::Charge;
-use crate::shares::response_memory::Reservation;
+use crate::shares::memory::Reservation;
 use crate::status::Status;
-use crate::stream::Responses;
+use crate::stream::{MessageRun, Part, Responses};
 use crate::{Api, Caller, decode, validate};
 
 /// The memory of a decoded operation of a transaction, without its key and value.
@@ -282,30 +286,54 @@ impl Api {
         let held = memory.reserve_for(range.serializable, ReadLimits::of(&range).bytes).await;
         let who = self.identify(caller);
         let permit = self.permit_latest(&who, |auth, by| auth.check_range(by, &range)).await?;
-        let (reply, held) = self.queue.call_with_reservation(permit, range, held).await?;
+        let request = range.clone();
+        let (reply, mut held) = self.queue.call_with_reservation(permit, range, held).await?;
         let header = Some(self.queue.header(reply.revision.0));
-        let (last, held) = match reply.body {
-            RangeResult::Whole(reply) => {
-                let held = held.start_sending(reply.kvs.len());
-                (reply, held)
+        let window = responses.window();
+        let revision =
+            if request.revision > 0 { Revision(request.revision) } else { reply.revision };
+        let range = match reply.body {
+            RangeResult::Large(range) => range,
+            // What does not fit in the window is dropped, and read again in parts.
+            RangeResult::Whole(reply)
+                if reply.kvs.len() > memory.chunk_bytes(window.bytes())
+                    && let Some(pin) = self.settings.pins.pin(revision) =>
+            {
+                LargeRange { request: Arc::new(request), pin, count: Some(reply.count) }
             }
-            RangeResult::Large(range) => {
-                drop(held);
-                let mut rows = Rows::new(&self.queue, range, memory).await?;
-                let RangeSummary { count, more, .. } = rows.measure(false).await?;
-                while let Some(kvs) = rows.next().await? {
-                    responses.push(stream_response(kvs));
-                    if !responses.ready().await {
-                        return Ok(());
-                    }
-                }
-                (RangeReply { kvs: BytesMut::new(), more, count }, rows.into_held())
+            RangeResult::Whole(reply) => {
+                let response = stream_response(range_response(header, reply), 0);
+                held.start_sending_chunk(response.len());
+                responses.push(response);
+                responses.drained().await;
+                return Ok(());
             }
         };
-        responses.push(stream_response(range_response(header, last)));
-        // Keep the memory reserved until the client has received most of the response.
-        responses.drained().await;
-        drop(held);
+        let mut rows = Rows::with(&self.queue, range, held);
+        let RangeSummary { count, more, .. } = rows.measure(false).await?;
+        rows.follow(&window);
+        // How much of the current message has been sent.
+        let mut offset = 0;
+        while responses.ready().await
+            && let Some(mut bytes) = rows.next_chunk(true).await?
+        {
+            let rest_bytes = rows.unfinished_bytes();
+            if offset == 0 {
+                bytes = stream_response(bytes, rest_bytes);
+            }
+            let end = offset + bytes.len() as u32;
+            let is_last = rest_bytes == 0;
+            if offset == 0 && is_last {
+                responses.push(bytes);
+            } else {
+                let part = Part { message_bytes: end + rest_bytes as u32, offset, is_last };
+                responses.push_run(MessageRun::of_part(bytes, part));
+            }
+            offset = if is_last { 0 } else { end };
+            responses.drained().await;
+        }
+        let last = RangeReply { kvs: BytesMut::new(), more, count };
+        responses.push(stream_response(range_response(header, last), 0));
         Ok(())
     }
 
@@ -382,9 +410,10 @@ fn after_write(status: Status) -> Status {
     if status == Status::CORRUPT { Status::TIMEOUT } else { status }
 }
 
-fn stream_response(chunk: Bytes) -> Bytes {
-    let len = chunk.len();
-    let mut buffer = BytesMut::with_capacity(1 + encoded_len_varint(len as u64) + len);
+/// A `RangeStreamResponse` of `chunk`, or its start if `rest_bytes` follow.
+fn stream_response(chunk: Bytes, rest_bytes: usize) -> Bytes {
+    let len = chunk.len() + rest_bytes;
+    let mut buffer = BytesMut::with_capacity(1 + encoded_len_varint(len as u64) + chunk.len());
     buffer.put_u8(RANGE_RESPONSE);
     encode_varint(len as u64, &mut buffer);
     buffer.extend_from_slice(&chunk);

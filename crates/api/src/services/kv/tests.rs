@@ -9,7 +9,7 @@ use prost::Message;
 use super::*;
 use crate::Caller;
 use crate::ranges::large::APPEND_BYTES;
-use crate::shares::response_memory::Account;
+use crate::shares::memory::Account;
 use crate::status::Code;
 use crate::tests::double::{Stream, World, settings};
 use crate::tests::header;
@@ -511,16 +511,56 @@ fn a_streamed_range_has_backpressure_and_stops_on_disconnect() {
 }
 
 #[test]
-fn a_small_streamed_range_holds_memory_until_it_is_received() {
+fn a_streamed_range_holds_only_what_its_client_accepts() {
+    // The smaller range is first read whole.
+    for keys in [50, 500] {
+        let mut world = World::new();
+        for n in 0..keys {
+            put(&mut world, &format!("k{n:03}"), &"v".repeat(10_000));
+        }
+        let mut memory = TestMemory::new(4 << 20, Duration::MAX);
+        memory.others = None;
+        let account = memory.account();
+        let caller = Caller { memory: account.clone(), ..Caller::default() };
+        let mut stream = world.open("etcdserverpb.KV/RangeStream", caller);
+        stream.responses.as_ref().expect("open").set_window(70_000);
+        world.send(&stream, &all());
+        let mut rows = 0;
+        while let Some(chunk) = world.receive_or_end::<pb::RangeStreamResponse>(&mut stream) {
+            let kvs = chunk.range_response.expect("a chunk").kvs;
+            assert!(kvs.len() <= 7 && account.held_bytes() == 0);
+            rows += kvs.len();
+        }
+        assert_eq!(rows, keys);
+    }
+}
+
+#[test]
+fn a_streamed_row_that_its_connection_has_no_memory_for_is_sent_in_parts() {
     let mut world = World::new();
-    put(&mut world, "a", "v");
-    let memory = TestMemory::new(4 << 20, Duration::MAX).account();
-    let caller = Caller { memory: memory.clone(), ..Caller::default() };
+    let values = [10, 300_000, 10, 10, 70_000, 1_000_000, 10].map(|bytes| "v".repeat(bytes));
+    for (n, value) in values.iter().enumerate() {
+        put(&mut world, &format!("k{n}"), value);
+    }
+    let account = world.memory(32 << 20).account();
+    let caller = Caller { memory: account.clone(), ..Caller::default() };
     let mut stream = world.open("etcdserverpb.KV/RangeStream", caller);
     world.send(&stream, &all());
-    assert!(memory.is_sending());
-    assert!(world.receive_or_end::<pb::RangeStreamResponse>(&mut stream).is_some());
-    assert!(!memory.is_sending());
+    let mut message = Vec::new();
+    let mut received = Vec::new();
+    while let Some(run) = stream.responses.as_mut().expect("open").pop_run() {
+        assert!(run.len_bytes() < 50_000 && account.held_bytes() == 0);
+        let part = run.part();
+        assert_eq!(part.map_or(0, |part| part.offset as usize), message.len());
+        message.extend_from_slice(run.rest());
+        if part.is_none_or(|part| part.message_bytes as usize == message.len()) {
+            let response = pb::RangeStreamResponse::decode(&message[..]).expect("well-formed");
+            received.extend(response.range_response.expect("a chunk").kvs);
+            message.clear();
+        }
+        world.run();
+    }
+    assert!(received.iter().map(|kv| &kv.value).eq(&values));
 }
 
 #[test]
@@ -547,7 +587,7 @@ fn a_streamed_range_is_rejected_like_a_unary_one() {
 #[test]
 fn a_heavy_writer_does_not_starve_other_writers() {
     let mut world = World::new();
-    let memory = TestMemory::new(64 << 20, Duration::MAX);
+    let memory = world.memory(64 << 20);
     let (abusive, normal) = (memory.account(), memory.account());
     let write = |world: &mut World, memory: &Account, bytes: usize| {
         let (key, value) = ("a".into(), vec![0; bytes].into());

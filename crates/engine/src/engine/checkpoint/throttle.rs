@@ -25,9 +25,13 @@ impl Throttle {
     /// Publishes the state of the memory, and sends the write limit if it has changed.
     pub fn update(&mut self, core: &mut Core, policy: &Policy, stage: &Stage, fx: &mut Effects) {
         let stored_bytes = policy.stored_bytes();
+        let unused_bytes = memory::unused_bytes(policy.memory.stored_bytes_max, stored_bytes);
+        let borrowed_by_versions =
+            policy.pending_memory_bytes().saturating_sub(policy.memory.versions_budget_bytes());
         core.order.usage().memory.publish(MemoryState {
             stored_bytes,
-            unused_bytes: memory::unused_bytes(policy.memory.stored_bytes_max, stored_bytes),
+            unused_bytes: unused_bytes.saturating_sub(borrowed_by_versions),
+            forwarded_bytes_max: policy.memory.forwarded_bytes_max,
             is_full: policy.full_memory().is_some(),
             is_short: policy.memory.is_short,
             holds_deletions: policy.holds_deletions(),

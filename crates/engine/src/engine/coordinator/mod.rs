@@ -176,6 +176,10 @@ impl Coordinator {
         }
         let records = &mut self.leading.records;
         let hash = ShardsOperations::hash;
+        let search = |leases, forbidden, renews| {
+            let search = Arc::new(LeasedSearch { leases, forbidden });
+            Some(ShardsOperation::Search { search, origin, renews })
+        };
         let operation = match command {
             Command::Compact { revision, physical } => {
                 let at = Revision(revision);
@@ -218,10 +222,8 @@ impl Coordinator {
             Command::LeaseTimeToLive { id, keys } => {
                 self.leases.time_to_live(core, origin, id, keys)
             }
-            Command::CheckLeaseKeys { leases, forbidden } => {
-                let search = Arc::new(LeasedSearch { leases, forbidden });
-                Some(ShardsOperation::Search { search, origin })
-            }
+            Command::CheckLeaseKeys { leases, forbidden } => search(leases, forbidden, false),
+            Command::CheckedKeepAlive { ids, forbidden } => search(Some(ids), forbidden, true),
             Command::HashKv { revision } => hash(core, origin, revision, Digest::hash_kv()),
             Command::HashContent { revision } => hash(core, origin, revision, Digest::content()),
             Command::Import(import) => Some(ShardsOperation::Import { import, origin }),
@@ -293,6 +295,9 @@ impl Coordinator {
         if progress == OperationProgress::Ended {
             debug_assert!(self.operations.running > 0, "an operation ended that never began");
             self.operations.running -= 1;
+            if let Some((origin, ids)) = self.operations.checked_renewal.take() {
+                self.command(core, origin, Command::LeaseKeepAlive { ids }, fx);
+            }
             self.begin_waiting_move(core, fx);
             self.begin_waiting_operations(core, fx);
         }

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use super::pending::PendingConfirmations;
 use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
 use crate::engine::turn::{Effect, Effects};
+use crate::order::MemoryUse;
 use crate::request::{Error, Reply, Request, RequestId};
 
 // The top bits of a request ID identify its source. Client requests have none of them set. See also
@@ -28,16 +29,6 @@ const FORWARDED: u64 = 1 << 63;
 
 /// Marks stop notices, with which a member tells its peers that it is shutting down.
 pub const STOP_NOTICE: u64 = 1 << 61;
-
-/// Per-core memory limit for forwarded requests and their replies. At the limit, further forwarded
-/// requests are rejected. Peers limit their own clients, but this member does not rely on that.
-const FORWARDED_BYTES_MAX: usize = 256 << 20;
-
-/// While memory is short, a forwarded write is rejected if the pending forwarded writes of its
-/// [`size_class`] already have this many bytes of keys and values. Without this limit they would
-/// pile up here: this member throttles writes while memory is short, and the followers that send
-/// them may have far more memory.
-const FORWARDED_BYTES_WHEN_SHORT: usize = 4 << 20;
 
 /// Writes up to this size are *small*. Small and large writes have separate limits, so that large
 /// writes cannot cause small writes to be throttled or rejected.
@@ -91,23 +82,22 @@ pub enum RequestStage {
 struct ForwardedRequest {
     from: u64,
     requester: RemoteOrigin,
-    /// The bytes that the request may add to the store.
-    written_bytes: usize,
     /// The approximate memory for the request and its reply.
     bytes: usize,
 }
 
 /// This core's pending requests and held replies.
 ///
-/// Invariant: `forwarded_bytes` and `forwarded_written_bytes` are the sums over `forwarded`.
+/// Invariant: `forwarded_bytes` has the sums over `forwarded`.
 pub struct Replies {
     pub confirming: PendingConfirmations,
     /// Requests forwarded by other members. On a follower, these are only requests for a digest (a
     /// hash of the store).
     forwarded: BTreeMap<RequestId, ForwardedRequest>,
-    forwarded_bytes: usize,
-    /// The sum of `written_bytes` over `forwarded`: index 0 for small writes, and 1 for large ones.
-    forwarded_written_bytes: [usize; 2],
+    /// By [`size_class`].
+    forwarded_bytes: [usize; 2],
+    /// What they have borrowed, as last published.
+    borrowed_bytes: u64,
     pub as_follower: BTreeMap<RequestId, FollowerRequest>,
     pub intake: Intake,
     /// The latest client request that this core has accepted as leader. A step-down fails all
@@ -124,8 +114,8 @@ impl Replies {
         Replies {
             confirming: PendingConfirmations::default(),
             forwarded: BTreeMap::new(),
-            forwarded_bytes: 0,
-            forwarded_written_bytes: [0; 2],
+            forwarded_bytes: [0; 2],
+            borrowed_bytes: 0,
             as_follower: BTreeMap::new(),
             intake: Intake::default(),
             latest_request: RequestId::of_member(0),
@@ -142,28 +132,40 @@ impl Replies {
     }
 
     /// Registers a forwarded request. Returns its local ID, which is `number` with the `FORWARDED`
-    /// bit set, or `None` if the pending requests take too much memory.
+    /// bit set, or `None` if the pending requests exceed their budget and can borrow no more.
+    /// Peers limit their own clients, but they may have far more memory. Renewals end immediately.
     pub fn expect_forwarded(
         &mut self,
         from: u64,
         requester: RemoteOrigin,
         number: u64,
         request: &Request,
-        is_short_of_memory: bool,
+        memory: &MemoryUse,
     ) -> Option<RequestId> {
-        let written_bytes = request.written_bytes(requester.id.allowance);
-        let has_many_writes =
-            self.forwarded_written_bytes[size_class(written_bytes)] >= FORWARDED_BYTES_WHEN_SHORT;
-        let exceeds_write_limit = is_short_of_memory && has_many_writes && written_bytes > 0;
-        if exceeds_write_limit || self.forwarded_bytes >= FORWARDED_BYTES_MAX {
-            return None;
-        }
         let id = RequestId { number: FORWARDED | number, ..requester.id };
         let bytes = request.memory_bytes(id.allowance);
-        self.forwarded_bytes += bytes;
-        self.forwarded_written_bytes[size_class(written_bytes)] += written_bytes;
-        self.forwarded.insert(id, ForwardedRequest { from, requester, written_bytes, bytes });
+        if self.forwarded_bytes[size_class(bytes)] >= memory.forwarded_bytes_max() {
+            self.publish_loan(memory);
+            let can_borrow = !memory.is_short() && memory.unused_bytes() >= bytes as u64;
+            if !can_borrow && !request.is_renewal() {
+                return None;
+            }
+        }
+        self.forwarded_bytes[size_class(bytes)] += bytes;
+        self.forwarded.insert(id, ForwardedRequest { from, requester, bytes });
         Some(id)
+    }
+
+    /// Publishes by how much the forwarded requests exceed their budget.
+    #[inline]
+    pub fn publish_loan(&mut self, memory: &MemoryUse) {
+        if self.borrowed_bytes == 0 && self.forwarded.is_empty() {
+            return;
+        }
+        let excess = self.forwarded_bytes.map(|it| it.saturating_sub(memory.forwarded_bytes_max()));
+        let borrowed_bytes = (excess[0] + excess[1]) as u64;
+        memory.change_lent_bytes(self.borrowed_bytes, borrowed_bytes);
+        self.borrowed_bytes = borrowed_bytes;
     }
 
     /// Whether a request must wait for the next leader, because it arrived during a leadership
@@ -208,11 +210,9 @@ impl Replies {
         }
         if !is_forwarded(id) {
             fx.replies.push((id, reply));
-        } else if let Some(ForwardedRequest { from, requester, written_bytes, bytes }) =
-            self.forwarded.remove(&id)
+        } else if let Some(ForwardedRequest { from, requester, bytes }) = self.forwarded.remove(&id)
         {
-            self.forwarded_bytes -= bytes;
-            self.forwarded_written_bytes[size_class(written_bytes)] -= written_bytes;
+            self.forwarded_bytes[size_class(bytes)] -= bytes;
             fx.peers.push((
                 from,
                 PeerMessage::Reply { requester, reply, others: self.control_records },
@@ -270,8 +270,7 @@ impl Replies {
     /// leadership transfer keep waiting for the next leader.
     pub fn fail(&mut self, fx: &mut Effects) {
         fx.rare.push(Effect::Fail(self.latest_request, Error::LeaderChanged));
-        self.forwarded_bytes = 0;
-        self.forwarded_written_bytes = [0; 2];
+        self.forwarded_bytes = [0; 2];
         for ForwardedRequest { from, requester, .. } in
             std::mem::take(&mut self.forwarded).into_values()
         {

@@ -517,9 +517,9 @@ impl Forwarding {
             }
         };
         self.last_number += 1;
-        let is_short = core.order.usage().memory.is_short();
+        let memory = &core.order.usage().memory;
         let accepted = if accepts {
-            core.replies.expect_forwarded(from, requester, self.last_number, request, is_short)
+            core.replies.expect_forwarded(from, requester, self.last_number, request, memory)
         } else {
             None
         };
@@ -573,6 +573,7 @@ fn overtakes_entries(request: &Request, body: &ReplyBody, is_open: bool) -> bool
         // A lease renewal must not wait behind the entries on a slow link, or the lease would
         // expire. A reply with a failed renewal (a TTL of 0) does wait.
         (_, ReplyBody::Ttls(all)) => is_open && !all.contains(&0),
+        (Request::CheckedKeepAlive { .. }, _) => is_open,
         _ => false,
     }
 }

@@ -32,8 +32,9 @@ pub enum ShardsOperation {
     Import { import: Box<Import>, origin: Origin },
     /// Return a lease's remaining TTL and its keys.
     KeysOf { lease: LeaseId, granted_s: i64, ttl_s: i64, origin: Origin },
-    /// Check whether any of the leases has a key that the caller may not access.
-    Search { search: Arc<LeasedSearch>, origin: Origin },
+    /// Check whether any of the leases has a key that the caller may not access. If none has, and
+    /// `renews` is set, they are then renewed.
+    Search { search: Arc<LeasedSearch>, origin: Origin, renews: bool },
     /// Compute a digest.
     Hash(DigestRequest),
 }
@@ -61,6 +62,8 @@ pub struct ShardsOperations {
     pub running: usize,
     /// Operations waiting for a move, or for others of their kind, to finish.
     pub waiting: VecDeque<ShardsOperation>,
+    /// Set when a search has ended whose leases the coordinator must now renew.
+    pub checked_renewal: Option<(Origin, Vec<LeaseId>)>,
     /// The running read-only operations, by operation ID.
     reads: BTreeMap<u64, ShardsRead>,
 }
@@ -360,7 +363,13 @@ impl ShardsOperations {
                     ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, granted_s, keys: read.keys });
                 core.respond(origin, Ok(Reply { revision: read.at, body }), fx);
             }
-            ShardsOperation::Search { search, origin } => {
+            ShardsOperation::Search { search, origin, renews: true } if !read.found => {
+                // Stepping down has failed the request.
+                if core.is_leading() {
+                    self.checked_renewal = search.leases.clone().map(|ids| (origin, ids));
+                }
+            }
+            ShardsOperation::Search { search, origin, .. } => {
                 let rejection = search.forbidden.why;
                 let reply = if read.found { Err(rejection.into()) } else { Ok(ReplyBody::Done) };
                 core.reply_state(origin, reply);

@@ -6,6 +6,7 @@ use pb::request_op::Request as Op;
 use super::*;
 use crate::engine::RemoteOrigin;
 use crate::engine::core::replies::Replies;
+use crate::order::{MemoryState, MemoryUse};
 
 impl Node {
     fn call_within(&mut self, allowance: Allowance, request: Request) -> Result<Revision, Error> {
@@ -80,14 +81,49 @@ fn a_small_transaction_scans_few_keys() {
     }
 }
 
+fn memory(unused_bytes: u64, is_short: bool) -> MemoryUse {
+    let memory = MemoryUse::default();
+    memory.publish(MemoryState {
+        stored_bytes: 0,
+        unused_bytes,
+        forwarded_bytes_max: 4 << 20,
+        is_full: false,
+        is_short,
+        holds_deletions: false,
+        is_exhausted: false,
+    });
+    memory
+}
+
+#[test]
+fn forwarded_requests_borrow_only_what_nothing_else_has_borrowed() {
+    let memory = memory(100 << 20, false);
+    memory.change_deleting_bytes(0, 90 << 20);
+    let mut replies = Replies::new();
+    let mut accepts = |number, request: &Request| {
+        let id = RequestId::of_member(number);
+        let requester = RemoteOrigin { session: 1, core: CoreId(0), id };
+        replies.expect_forwarded(2, requester, number, request, &memory).is_some()
+    };
+    let put = Request::Put(pb::PutRequest { value: vec![0; 1 << 20].into(), ..Default::default() });
+    assert_eq!((1..100).filter(|number| accepts(*number, &put)).count(), 13);
+    let small = Request::Put(pb::PutRequest::default());
+    assert!((100..100_000).any(|number| !accepts(number, &small)));
+    assert!(accepts(0, &Request::LeaseKeepAlive { ids: Vec::new() }));
+    replies.fail(&mut Effects::default());
+    replies.publish_loan(&memory);
+    assert_eq!(memory.unused_bytes(), 10 << 20);
+}
+
 #[test]
 fn a_leader_accepts_many_forwarded_writes_with_their_allowances() {
     let mut replies = Replies::new();
+    let memory = memory(100 << 20, false);
     let allowance = Allowance::small(4096);
     for number in 1..=10_000 {
         let id = RequestId { allowance, ..RequestId::of_member(number) };
         let requester = RemoteOrigin { session: 1, core: CoreId(0), id };
-        let accepted = replies.expect_forwarded(2, requester, number, &lock("a"), false);
+        let accepted = replies.expect_forwarded(2, requester, number, &lock("a"), &memory);
         assert_eq!(accepted.map(|id| id.allowance), Some(allowance));
     }
 }
@@ -95,6 +131,7 @@ fn a_leader_accepts_many_forwarded_writes_with_their_allowances() {
 #[test]
 fn a_leader_that_is_short_of_memory_accepts_small_writes_beside_large_ones() {
     let mut replies = Replies::new();
+    let memory = memory(100 << 20, true);
     let mut number = 0;
     let mut is_accepted = |value_bytes| {
         number += 1;
@@ -102,7 +139,7 @@ fn a_leader_that_is_short_of_memory_accepts_small_writes_beside_large_ones() {
         let requester = RemoteOrigin { session: 1, core: CoreId(0), id };
         let value = vec![0; value_bytes].into();
         let put = Request::Put(pb::PutRequest { key: "a".into(), value, ..Default::default() });
-        replies.expect_forwarded(2, requester, number, &put, true).is_some()
+        replies.expect_forwarded(2, requester, number, &put, &memory).is_some()
     };
     let accepted = [3 << 20, 3 << 20, 3 << 20, 8].map(&mut is_accepted);
     assert_eq!(accepted, [true, true, false, true]);

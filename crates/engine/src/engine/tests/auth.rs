@@ -224,7 +224,7 @@ fn a_stream_fails_before_an_event_that_its_user_may_no_longer_read() {
     for (stream, name) in [(ann, "ann"), (root, ROOT)] {
         let principal = Principal { user: name.into(), revision };
         let inputs = [
-            WatchInput::Open { client: 1, owner: 1 },
+            WatchInput::Open(Connection::new(1, 1, None)),
             WatchInput::Identified(principal),
             watch("x"),
         ];
@@ -249,7 +249,7 @@ fn a_stream_fails_before_an_event_that_its_user_may_no_longer_read() {
         node.watch.clear();
         node.failed_streams.clear();
         let identified = WatchInput::Identified(Principal { user: "ann".into(), revision });
-        let inputs = [WatchInput::Open { client: 1, owner: 1 }, identified, watch("x")];
+        let inputs = [WatchInput::Open(Connection::new(1, 1, None)), identified, watch("x")];
         node.turn(1, inputs.map(|input| Input::Watch(ann, input)).into());
         node.settle();
         assert!(node.watch.is_empty());

@@ -30,7 +30,8 @@ fn versions(node: &Node) -> usize {
 
 fn watch(node: &mut Node, stream: u64, create: pb::WatchCreateRequest) {
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let inputs = [WatchInput::Open { client: stream, owner: stream }, WatchInput::Request(request)];
+    let inputs =
+        [WatchInput::Open(Connection::new(stream, stream, None)), WatchInput::Request(request)];
     node.turn(1, inputs.map(|input| Input::Watch(StreamId(stream), input)).into());
     node.settle();
 }
@@ -179,8 +180,6 @@ fn a_compaction_right_after_a_large_deletion_does_not_cancel_a_live_watcher() {
         let revision = call(&mut node, put());
         assert_eq!(node.watch.len(), 1, "only the create response so far");
         call(&mut node, Request::Compact { revision, physical: true });
-        node.settle();
-        node.turn(1, vec![Input::Watch(StreamId(0), WatchInput::Sent { bytes: usize::MAX })]);
         node.settle();
         assert!(node.watch.iter().all(|(_, response)| !response.canceled));
         let events: usize = node.watch.iter().map(|(_, response)| response.events.len()).sum();

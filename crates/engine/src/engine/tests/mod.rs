@@ -36,7 +36,7 @@ use cored_store::mvcc::build::MemorySink;
 use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointFile, CheckpointLoader, ValueSettings};
 use cored_store::redo::Configuration;
 use cored_store::types::{KeyRange, LeaseId};
-use cored_store::watch::{HubConfig, StreamError, StreamId, WatchInput};
+use cored_store::watch::{Connection, HubConfig, StreamError, StreamId, WatchInput};
 
 use super::*;
 use crate::memory::Memory;
@@ -61,6 +61,10 @@ struct Node {
     /// The values of [`Effects::failed`].
     failed: Vec<(RequestId, Error)>,
     watch: Vec<(StreamId, pb::WatchResponse)>,
+    /// The parts that have arrived of a stream's next response.
+    partial_responses: BTreeMap<StreamId, Vec<u8>>,
+    /// What each core learns in its next turn about the responses that were sent.
+    sent_responses: Vec<(usize, Input)>,
     failed_streams: Vec<(StreamId, StreamError)>,
     log_events: Vec<LogEvent>,
     waits: Vec<RequestWait>,
@@ -148,6 +152,8 @@ impl Node {
             replies: BTreeMap::new(),
             failed: Vec::new(),
             watch: Vec::new(),
+            partial_responses: BTreeMap::new(),
+            sent_responses: Vec::new(),
             failed_streams: Vec::new(),
             log_events: Vec::new(),
             waits: Vec::new(),
@@ -200,7 +206,9 @@ impl Node {
         for (from, message) in self.mesh[core].drain(..) {
             engine.step(Input::Mesh(from, message), self.now_ms, &mut fx);
         }
-        for input in inputs {
+        let sent =
+            self.sent_responses.extract_if(.., |(of, _)| *of == core).map(|(_, input)| input);
+        for input in sent.chain(inputs) {
             engine.step(input, self.now_ms, &mut fx);
         }
         engine.flush(self.now_ms, &mut fx);
@@ -243,8 +251,17 @@ impl Node {
             assert!(before.is_none(), "replied twice");
         }
         for (stream, responses) in fx.watch {
-            let decode = |bytes| (stream, pb::WatchResponse::decode(bytes).expect("well encoded"));
-            self.watch.extend(responses.into_messages().map(decode));
+            let sent = WatchInput::Sent { bytes: responses.memory_bytes(), window_bytes: 1 << 20 };
+            self.sent_responses.push((core, Input::Watch(stream, sent)));
+            let part = responses.part();
+            for bytes in responses.into_messages() {
+                let message = self.partial_responses.entry(stream).or_default();
+                message.extend(bytes);
+                if part.is_none_or(|part| part.message_bytes as usize == message.len()) {
+                    let response = pb::WatchResponse::decode(Bytes::from(std::mem::take(message)));
+                    self.watch.push((stream, response.expect("well encoded")));
+                }
+            }
         }
     }
 
@@ -262,6 +279,7 @@ impl Node {
             }
             // A core that advances the watermark wakes the cores waiting for it.
             let quiet = self.order.watermark() == before
+                && self.sent_responses.is_empty()
                 && self.mesh.iter().all(VecDeque::is_empty)
                 && self.written.iter().all(VecDeque::is_empty)
                 && !self.engines.iter().any(Engine::wants_turn);
@@ -601,7 +619,7 @@ fn a_watch_receives_every_revision_exactly_once() {
     let union = pb::watch_request::RequestUnion::CreateRequest(create);
     let request = pb::WatchRequest { request_union: Some(union) };
     let stream = StreamId(1);
-    node.turn(1, vec![Input::Watch(stream, WatchInput::Open { client: 1, owner: 1 })]);
+    node.turn(1, vec![Input::Watch(stream, WatchInput::Open(Connection::new(1, 1, None)))]);
     node.turn(1, vec![Input::Watch(stream, WatchInput::Request(request))]);
     node.settle();
     node.put(0, "x", "2");

@@ -100,7 +100,7 @@ fn closing_a_watch_involves_only_the_cores_with_its_keys() {
         let create = pb::WatchCreateRequest { key: "c1".into(), ..Default::default() };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let inputs = [
-            WatchInput::Open { client: 1, owner: 1 },
+            WatchInput::Open(Connection::new(1, 1, None)),
             WatchInput::Request(pb::WatchRequest { request_union }),
         ];
         node.turn(0, inputs.map(|input| Input::Watch(stream, input)).into());

@@ -61,7 +61,7 @@ fn an_event_above_the_watermark_that_is_in_flight_at_the_barrier_is_dropped() {
     let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let request = WatchInput::Request(pb::WatchRequest { request_union });
-    let inputs = [WatchInput::Open { client: 1, owner: 1 }, request];
+    let inputs = [WatchInput::Open(Connection::new(1, 1, None)), request];
     node.turn(1, inputs.map(|input| Input::Watch(StreamId(1), input)).into());
     node.settle();
     node.engines[1].lose(LaneId(1));
@@ -84,7 +84,7 @@ fn a_registration_that_spans_the_barrier_drops_events_above_the_watermark() {
     let create = pb::WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let request = WatchInput::Request(pb::WatchRequest { request_union });
-    let watch = [WatchInput::Open { client: 1, owner: 1 }, request];
+    let watch = [WatchInput::Open(Connection::new(1, 1, None)), request];
     // Core 0 evaluates the put and reads its own shard, while core 1 already waits.
     let mut inputs = vec![Input::Request(RequestId::of_member(7), put("a"))];
     inputs.extend(watch.map(|input| Input::Watch(StreamId(1), input)));

@@ -140,7 +140,7 @@ fn a_watcher_waits_for_the_previous_value_but_the_write_does_not() {
     let create = pb::WatchCreateRequest { key: "a".into(), prev_kv: true, ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let inputs = [
-        WatchInput::Open { client: 1, owner: 1 },
+        WatchInput::Open(Connection::new(1, 1, None)),
         WatchInput::Request(pb::WatchRequest { request_union }),
     ];
     node.turn(1, inputs.map(|input| Input::Watch(StreamId(1), input)).into());

@@ -18,7 +18,7 @@ use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
 use cored_store::types::LeaseId;
-use cored_store::watch::{StreamId, WatchInput};
+use cored_store::watch::{Connection, StreamId, WatchInput};
 use cored_wal::testing::Crash;
 use pb::watch_request::RequestUnion;
 
@@ -114,7 +114,7 @@ fn lone_puts(bench: &mut Bench, load: &'static str, member: usize) -> Vec<Cost> 
     let watcher = (member, involved[2]);
     let create = pb::WatchCreateRequest { key: key(number), ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let open = WatchInput::Open { client: 1, owner: 1 };
+    let open = WatchInput::Open(Connection::new(1, 1, None));
     let root = WatchInput::Identified(Users::root());
     for input in [open, root, WatchInput::Request(create)] {
         bench.world.input(watcher, Input::Watch(StreamId(1), input));

@@ -52,7 +52,7 @@ impl Cluster {
                 let request_union = Some(RequestUnion::CreateRequest(create));
                 WatchInput::Request(pb::WatchRequest { request_union })
             };
-            let open = WatchInput::Open { client: 1, owner: 1 };
+            let open = WatchInput::Open(Connection::new(1, 1, None));
             let root = WatchInput::Identified(Users::root());
             // The bystander's key has no watcher, because no client reads the events.
             for input in [open, root].into_iter().chain((0..keys - 1).map(watch)) {

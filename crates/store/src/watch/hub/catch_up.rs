@@ -5,17 +5,11 @@
 
 use std::ops::RangeInclusive;
 
-use super::assembly::Assembly;
-use super::{Action, Hub, pb, send};
+use super::{Action, Hub, Transfer, pb, send};
 use crate::mvcc::VersionId;
 use crate::types::Revision;
-use crate::watch::shares::Funding;
-use crate::watch::watcher::{Phase, Watcher};
+use crate::watch::watcher::{Phase, Stream, Watcher};
 use crate::watch::{Event, StreamError, StreamId, WatcherId};
-
-/// Limit on the requests in `Hub::reads`: history reads, and the registrations that follow them.
-/// Together with `HubConfig::history_bytes`, it bounds the memory used for history.
-const READS_MAX: usize = 16;
 
 /// The most watchers that share the events of one history read. The limit keeps a turn short,
 /// because encoding the events for each watcher takes about as long as the read itself.
@@ -58,13 +52,14 @@ impl ReadBudget {
         self.events += events.len().max(bytes / BYTES_PER_EVENT);
     }
 
-    fn reads_max(&self) -> usize {
+    /// How many of the `configured` reads may be in flight.
+    fn reads_max(&self, configured: usize) -> usize {
         if self.events >= TURN_EVENTS_MAX {
             0
         } else if self.was_exceeded {
             1
         } else {
-            READS_MAX
+            configured
         }
     }
 }
@@ -73,7 +68,7 @@ impl Hub {
     /// Whether this turn's budget for history reads is used up. The caller must then schedule
     /// another turn, because reads may still be queued.
     pub fn is_out_of_budget(&self) -> bool {
-        self.read_budget.reads_max() == 0
+        self.read_budget.events >= TURN_EVENTS_MAX
     }
 
     /// Makes the watchers in `overflowed` catch up from the history, because their events were too
@@ -103,46 +98,62 @@ impl Hub {
         next: VersionId,
         out: &mut Vec<Action>,
     ) {
-        let assembly = self.end_read(watcher);
         self.read_budget.events += READ_EVENTS;
         self.read_budget.spend(&events);
-        let Some(index) = self.watchers.find(watcher.number) else {
-            drop(assembly);
-            return self.start_reads(out);
-        };
-        let (next_revision, next_sub) = next;
-        // A read that ends inside the revision in which it started shows that this revision must be
-        // assembled from several.
-        let is_partial = next_revision == self.watchers.get(index).next && next_sub > 0;
-        let end = if is_partial { next } else { (next_revision, 0) };
-        events.retain(|event| event.id() < end);
-        let mut demand = assembly.as_ref().map(Assembly::demand).unwrap_or_default();
-        demand.read_bytes = events.iter().map(Event::bytes).sum();
-        let funding = self.shares.funding(self.account_of(index), demand);
-        if funding == Funding::Later {
-            self.account_of(index).awaited.set(Some(demand));
-            drop(assembly);
-            return self.queue(index, out);
+        let stream = self.end_read(watcher);
+        if let Some(index) = self.watchers.find(watcher.number) {
+            events.retain(|event| event.id() < next);
+            self.send_history(index, events, next, out);
         }
-        if is_partial {
-            self.assemble(watcher, index, &events, next_sub, assembly, out);
-            return self.start_reads(out);
+        self.continue_reads(stream, out);
+    }
+
+    /// Sends a watcher the whole revisions in `events` that its stream has room for, and drops the
+    /// others. If the first one is too large for that, it is transferred in parts.
+    fn send_history(
+        &mut self,
+        index: usize,
+        mut events: Vec<Event>,
+        (mut end, end_sub): VersionId,
+        out: &mut Vec<Action>,
+    ) {
+        let Watcher { stream: id, next: from, .. } = *self.watchers.get(index);
+        let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
+        let is_partial = end == from && end_sub > 0;
+        if stream.transfer.as_ref().is_some_and(|transfer| transfer.index == index) {
+            let rest = if end == from { Some(end_sub) } else { None };
+            return match self.continue_transfer(index, events, rest, out) {
+                Ok(()) => self.enqueue(index),
+                Err(error) => self.fail(id, error, out),
+            };
         }
-        let charged_bytes = self.account_of(index).charged_bytes();
-        if let Some(assembly) = assembly
-            && let Err(error) = self.complete(index, &events, assembly, out)
-        {
-            return self.unreadable(watcher, error, out);
+        if stream.transfer.is_some() || !stream.outflow.is_open() {
+            stream.has_large_reads = true;
+            return self.enqueue(index);
         }
-        let from = self.watchers.get(index).next;
-        let through = next_revision.prev();
+        let room = stream.outflow.room();
+        let limit = stream.outflow.limit();
+        let mut bytes = 0;
+        for event in &events {
+            if event.revision >= end {
+                break;
+            }
+            bytes += event.bytes();
+            // The first revision may exceed the room, because that is cheaper than a transfer.
+            if bytes > if event.revision == from { limit } else { room } {
+                end = event.revision;
+                break;
+            }
+        }
+        if is_partial || end == from && bytes > 0 {
+            self.begin_transfer(index);
+            return self.enqueue(index);
+        }
+        stream.has_large_reads = bytes >= room.min(self.config.history_bytes) / SHARING_MAX;
+        events.retain(|event| event.revision < end);
+        let through = end.prev();
         self.send_events(index, &events, through.max(self.watermark), out);
-        if funding != Funding::Share {
-            let account = self.account_of(index);
-            account.mark_borrowed(account.charged_bytes() - charged_bytes);
-        }
         self.share_history(index, &events, from..=through, out);
-        self.start_reads(out);
     }
 
     /// Continues after the watcher `first` was sent these events, those of the revisions `read`.
@@ -151,7 +162,7 @@ impl Hub {
     /// core that owns their keys would do the same work repeatedly.
     ///
     /// Each of these watchers then registers with the shards, if `first` has caught up and
-    /// `READS_MAX` allows it. Otherwise the watcher is queued for another read.
+    /// the limit on reads allows it. Otherwise the watcher is queued for another read.
     fn share_history(
         &mut self,
         first: usize,
@@ -163,8 +174,6 @@ impl Hub {
         let (from, through) = read.into_inner();
         let is_caught_up = matches!(reader.phase, Phase::Reading { until } if through >= until);
         let bytes: usize = events.iter().map(Event::bytes).sum();
-        let stream = self.streams.get_mut(&reader.stream).expect("a watcher's stream is open");
-        stream.has_large_reads = bytes >= self.config.history_bytes / SHARING_MAX;
         let mut served = Vec::new();
         let mut index = first;
         loop {
@@ -183,17 +192,17 @@ impl Hub {
             index = companion;
         }
         for index in served {
-            if is_caught_up && self.reads.len() < READS_MAX {
+            if is_caught_up && self.reads.len() < self.config.reads_max {
                 self.register(index, true, out);
             } else {
-                self.queue(index, out);
+                self.enqueue(index);
             }
         }
     }
 
-    /// Dequeues the client's next queued watcher if it is a companion of `reader`: it has the same
-    /// stream, range and `prev_kv` option, and its next revision is within `read`. Returns the
-    /// companion's index. Dequeues nothing if the stream or the client has no room for `bytes`.
+    /// Dequeues the stream's next queued watcher if it is a companion of `reader`: it has the same
+    /// range and `prev_kv` option, and its next revision is within `read`. Returns the companion's
+    /// index. Dequeues nothing if the stream has no room for `bytes`.
     fn dequeue_companion(
         &mut self,
         reader: usize,
@@ -201,32 +210,35 @@ impl Hub {
         bytes: usize,
     ) -> Option<usize> {
         let reader = self.watchers.get(reader);
-        let stream = &self.streams[&reader.stream];
-        if stream.waiting_bytes > self.config.waiting_bytes_max {
+        let stream = self.streams.get_mut(&reader.stream).expect("a watcher's stream is open");
+        if !stream.accepts(bytes) {
             return None;
         }
-        let is_companion = |number| {
-            let Some(other) = self.watchers.by_number(number) else { return false };
-            other.stream == reader.stream
-                && read.contains(&other.next)
+        let is_companion = |number: &mut u64| {
+            let Some(other) = self.watchers.by_number(*number) else { return false };
+            read.contains(&other.next)
                 && other.wants.previous == reader.wants.previous
                 && other.range == reader.range
         };
-        let number = self.shares.next_of(&stream.account, bytes, is_companion)?;
-        self.watchers.find(number)
+        self.watchers.find(stream.queued.pop_front_if(is_companion)?)
     }
 
     /// Handles a successful [`Action::Register`]: every shard has added the watcher. `events` are
     /// those that the shards already had, from the requested revision on. The shards send all later
     /// events to [`Hub::matched`], where some may have arrived before this call.
     pub fn registered(&mut self, watcher: WatcherId, events: Vec<Event>, out: &mut Vec<Action>) {
-        self.reads.remove(&watcher.number);
         self.read_budget.spend(&events);
-        let Some(index) = self.watchers.find(watcher.number) else {
+        let stream = self.end_read(watcher);
+        match self.watchers.find(watcher.number) {
+            Some(index) => self.go_live(index, events, out),
             // The watcher was removed or renumbered while it registered.
-            out.push(Action::Unregister { watcher });
-            return self.start_reads(out);
-        };
+            None => out.push(Action::Unregister { watcher }),
+        }
+        self.continue_reads(stream, out);
+    }
+
+    fn go_live(&mut self, index: usize, events: Vec<Event>, out: &mut Vec<Action>) {
+        let number = self.watchers.number(index);
         let entry = self.watchers.get_mut(index);
         let Phase::Registering { held, .. } = std::mem::replace(&mut entry.phase, Phase::Live)
         else {
@@ -236,21 +248,21 @@ impl Hub {
         let (mut due, later): (Vec<Event>, Vec<Event>) =
             held.into_iter().chain(events).partition(|event| event.revision <= watermark);
         let due_bytes = due.iter().map(Event::bytes).sum();
-        if due_bytes > 0 && !self.shares.has_room(self.account_of(index), due_bytes) {
-            return self.read_again(index, self.watchers.get(index).next, out);
+        if due_bytes > 0 && !self.streams[&entry.stream].accepts(due_bytes) {
+            out.push(Action::Unregister { watcher: self.watcher_id(number) });
+            return self.queue(index, out);
         }
-        self.pins.release(index);
+        self.history.release(index);
         due.sort_by_key(Event::id);
         self.send_events(index, &due, watermark, out);
         for event in later {
-            self.add_pending(event, vec![watcher.number]);
+            self.add_pending(event, vec![number]);
         }
-        self.start_reads(out);
     }
 
     /// Handles a failed [`Action::Register`]: a shard has too many events to return in one reply.
     pub fn too_far(&mut self, watcher: WatcherId, out: &mut Vec<Action>) {
-        self.reads.remove(&watcher.number);
+        let stream = self.end_read(watcher);
         // Other shards may have added the watcher.
         out.push(Action::Unregister { watcher });
         if let Some(index) = self.watchers.find(watcher.number) {
@@ -266,7 +278,7 @@ impl Hub {
                 self.queue(index, out);
             }
         }
-        self.start_reads(out);
+        self.continue_reads(stream, out);
     }
 
     /// Resumes the watchers whose next revision the watermark has reached.
@@ -285,23 +297,37 @@ impl Hub {
     /// requested revision is compacted. `compacted` is the compaction revision in the shard's
     /// reply, and thus above the watcher's next revision. Cancels the watcher.
     pub fn compacted(&mut self, watcher: WatcherId, compacted: Revision, out: &mut Vec<Action>) {
-        self.end_read(watcher);
+        let stream = self.end_read(watcher);
         self.note_compaction(compacted);
         self.undo_registration(watcher, out);
         if let Some(index) = self.watchers.find(watcher.number) {
             debug_assert!(self.watchers.get(index).next < compacted, "its history is readable");
             self.cancel_compacted(index, out);
         }
-        self.start_reads(out);
+        self.continue_reads(stream, out);
     }
 
     /// Fails the watcher's stream, because its [`Action::Register`] or [`Action::History`] cannot be
     /// completed.
     pub fn unreadable(&mut self, watcher: WatcherId, error: StreamError, out: &mut Vec<Action>) {
-        self.end_read(watcher);
+        let stream = self.end_read(watcher);
         self.undo_registration(watcher, out);
         if let Some(index) = self.watchers.find(watcher.number) {
             self.fail(self.watchers.get(index).stream, error, out);
+        }
+        self.continue_reads(stream, out);
+    }
+
+    /// Returns the stream of a request that has counted toward the limit on reads.
+    fn end_read(&mut self, watcher: WatcherId) -> Option<StreamId> {
+        let id = self.reads.remove(&watcher.number)?;
+        self.streams.get_mut(&id)?.reads -= 1;
+        Some(id)
+    }
+
+    fn continue_reads(&mut self, ended: Option<StreamId>, out: &mut Vec<Action>) {
+        if let Some(id) = ended {
+            self.mark_ready(id);
         }
         self.start_reads(out);
     }
@@ -316,15 +342,18 @@ impl Hub {
 
     /// Records a compaction. A shard may have reported a later one than this core has applied.
     pub(super) fn note_compaction(&mut self, compacted: Revision) {
-        self.compacted = self.compacted.max(compacted);
+        if compacted > self.compacted {
+            self.compacted = compacted;
+            self.history.note_compaction();
+        }
     }
 
     /// Registers a watcher with the shards. `is_large` means that the reply may contain many
-    /// events, so the registration counts toward `READS_MAX`.
+    /// events, so the registration counts toward the limit on reads.
     pub(super) fn register(&mut self, index: usize, is_large: bool, out: &mut Vec<Action>) {
         let number = self.watchers.renumber(index);
         if is_large {
-            self.reads.insert(number);
+            self.count_read(index);
         }
         let watcher = self.watcher_id(number);
         let entry = self.watchers.get_mut(index);
@@ -334,7 +363,7 @@ impl Hub {
             range: entry.range.clone(),
             from: entry.next,
             prev_kv: entry.wants.previous,
-            pin: self.pins.of(index),
+            pin: self.history.of(index),
         });
     }
 
@@ -351,113 +380,126 @@ impl Hub {
         if *held_bytes > HELD_BYTES_MAX || is_incomplete {
             // Give up on this registration, and read the events from the history. Queueing
             // renumbers the watcher, so `registered` will undo the registration.
-            self.pins.acquire(index);
             self.queue(index, out);
         }
     }
 
-    /// Queues a watcher to read history.
+    /// Queues a watcher to read history, and starts the reads that are possible.
     pub(super) fn queue(&mut self, index: usize, out: &mut Vec<Action>) {
+        self.enqueue(index);
+        self.schedule(self.watchers.get(index).stream, out);
+    }
+
+    fn enqueue(&mut self, index: usize) {
         let number = self.watchers.renumber(index);
         let watcher = self.watchers.get_mut(index);
         watcher.phase = Phase::Queued;
-        self.shares.wait(&self.streams[&watcher.stream].account, number);
-        self.start_reads(out);
+        let stream = self.streams.get_mut(&watcher.stream).expect("a watcher's stream is open");
+        if stream.transfer.as_ref().is_some_and(|transfer| transfer.index == index) {
+            stream.queued.push_front(number);
+        } else {
+            stream.queued.push_back(number);
+        }
     }
 
-    /// Starts queued reads while the turn's budget, `READS_MAX` and the clients' shares allow it.
+    /// Called when a stream may have become able to read.
+    #[inline]
+    pub(super) fn schedule(&mut self, id: StreamId, out: &mut Vec<Action>) {
+        if self.mark_ready(id) {
+            self.start_reads(out);
+        }
+    }
+
+    /// Adds a stream to the queue for history reads if it may read. Returns whether it has done so.
+    fn mark_ready(&mut self, id: StreamId) -> bool {
+        let Some(stream) = self.streams.get_mut(&id) else { return false };
+        if stream.is_scheduled || !stream.may_read() {
+            return false;
+        }
+        stream.is_scheduled = true;
+        self.ready.push(stream.outflow.client, id);
+        true
+    }
+
+    /// Starts reads while the turn's budget and the limit on reads allow it.
     pub(super) fn start_reads(&mut self, out: &mut Vec<Action>) {
-        self.queue_next_assembly();
-        while self.reads.len() < self.read_budget.reads_max()
-            && let Some(number) = self.shares.next(self.config.history_bytes, self.reads.len())
+        while self.reads.len() < self.read_budget.reads_max(self.config.reads_max)
+            && let Some(id) = self.ready.pop()
         {
-            if let Some(index) = self.watchers.find(number) {
+            let Some(stream) = self.streams.get_mut(&id) else { continue };
+            stream.is_scheduled = false;
+            if stream.may_read()
+                && let Some(number) = stream.queued.pop_front()
+                && let Some(index) = self.watchers.find(number)
+            {
                 self.start_read(index, out);
             }
+            self.mark_ready(id);
         }
     }
 
     fn start_read(&mut self, index: usize, out: &mut Vec<Action>) {
-        let entry = self.watchers.get_mut(index);
-        let stream = self.streams.get_mut(&entry.stream).expect("a watcher's stream is open");
-        if entry.next < self.compacted && self.pins.of(index).is_none_or(|pin| entry.next < *pin) {
+        let pin = self.history.of(index);
+        let next = self.watchers.get(index).next;
+        if next < self.compacted && pin.as_ref().is_none_or(|pin| next < **pin) {
             return self.cancel_compacted(index, out);
-        }
-        // If a stream's reads are large, they run one at a time, and start only while its unread
-        // bytes are at most half of the limit. The other half leaves room to send the events to the
-        // watcher's companions too (see `share_history`). A companion that missed them would fall
-        // behind, and could not share later reads.
-        let has_large_reads = stream.has_large_reads;
-        let mut waiting_bytes_max = self.config.waiting_bytes_max;
-        if has_large_reads {
-            waiting_bytes_max /= 2;
-        }
-        if stream.waiting_bytes > waiting_bytes_max {
-            stream.stalled.insert(index);
-            entry.phase = Phase::Stalled;
-            return;
-        }
-        stream.account.awaited.set(None);
-        let stream = entry.stream;
-        if has_large_reads && let Some(read) = self.read_of(stream) {
-            return self.awaiting_read.entry(read).or_default().push(self.watchers.number(index));
         }
         self.watchers.get_mut(index).phase = Phase::Reading { until: self.watermark };
         let number = self.watchers.renumber(index);
-        self.reads.insert(number);
-        out.push(self.read_from(index, 0));
-    }
-
-    /// The watcher number of a history read that is in flight for this stream.
-    fn read_of(&self, stream: StreamId) -> Option<u64> {
-        self.reads.iter().copied().find(|number| {
-            let Some(watcher) = self.watchers.by_number(*number) else { return false };
-            watcher.stream == stream && watcher.is_reading()
-        })
-    }
-
-    /// Builds a history read that starts at sub-revision `sub` of the watcher's next revision.
-    pub(super) fn read_from(&self, index: usize, sub: u32) -> Action {
-        let Watcher { range, next, wants, .. } = self.watchers.get(index);
-        Action::History {
-            watcher: self.watcher_id(self.watchers.number(index)),
-            range: range.clone(),
-            from: (*next, sub),
-            prev_kv: wants.previous,
-            max_bytes: self.config.history_bytes,
-            pin: self.pins.of(index),
+        self.count_read(index);
+        let Watcher { stream, range, wants, .. } = self.watchers.get(index);
+        let Stream { transfer, outflow, .. } = &self.streams[stream];
+        let mut max_bytes = self.config.history_bytes;
+        if transfer.as_ref().is_none_or(Transfer::is_sending) {
+            max_bytes = max_bytes.min(outflow.room());
         }
+        out.push(Action::History {
+            watcher: self.watcher_id(number),
+            range: range.clone(),
+            from: (next, transfer.as_ref().map_or(0, |transfer| transfer.next_sub)),
+            through: if transfer.is_some() { next } else { Revision::MAX },
+            prev_kv: wants.previous && transfer.as_ref().is_none_or(|it| it.has_previous),
+            max_bytes,
+            pin,
+        });
     }
 
-    /// Unregisters a live watcher whose client reads too slowly. `next` is the first revision not
-    /// sent.
-    pub(super) fn stall(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
-        let number = self.watchers.number(index);
-        out.push(Action::Unregister { watcher: self.watcher_id(number) });
-        self.watchers.renumber(index);
-        let entry = self.watchers.get_mut(index);
-        entry.next = next;
-        entry.phase = Phase::Stalled;
-        let stream = self.streams.get_mut(&entry.stream).expect("a watcher's stream is open");
-        stream.stalled.insert(index);
+    fn count_read(&mut self, index: usize) {
+        let id = self.watchers.get(index).stream;
+        self.streams.get_mut(&id).expect("a watcher's stream is open").reads += 1;
+        self.reads.insert(self.watchers.number(index), id);
     }
 
     /// Unregisters a live watcher and has it read the history from `next`. Called if its events are
-    /// incomplete (see `pins`), are too many to queue, or exceed its client's memory share.
+    /// incomplete, are too many to queue, or do not fit in its stream.
     pub(super) fn read_again(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
         out.push(Action::Unregister { watcher: self.watcher_id(self.watchers.number(index)) });
         self.watchers.get_mut(index).next = next;
-        self.pins.acquire(index);
+        self.history.protect(index);
         self.queue(index, out);
     }
 
     /// Cancels a watcher whose next revision is compacted. As in etcd, the response has no header
     /// revision and no reason.
     fn cancel_compacted(&mut self, index: usize, out: &mut Vec<Action>) {
+        let id = self.watchers.get(index).stream;
+        let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
+        let is_own = stream.transfer.as_ref().is_some_and(|transfer| transfer.index == index);
+        if stream.is_in_revision() {
+            // No response can be sent now. Another watcher finds out again when its turn comes.
+            return if is_own {
+                self.fail(id, StreamError::Compacted, out)
+            } else {
+                self.enqueue(index)
+            };
+        }
+        if is_own {
+            stream.transfer = None;
+        }
         self.watchers.renumber(index);
         let entry = self.watchers.get_mut(index);
         entry.phase = Phase::Canceled;
-        self.pins.release(index);
+        self.history.release(index);
         // A stream with a canceled watcher gets no response to a progress request.
         self.progress_requests.remove(&entry.stream);
         let compact_revision = self.compacted.0;

@@ -6,21 +6,21 @@
 //!
 //! A watcher makes bounded [history reads](Action::History) until it is near the watermark, and
 //! then [registers](Action::Register) with the shards and becomes *live*: the shards send it each
-//! new event. If its client has too many *unread* bytes (responses not yet received), the watcher
-//! *stalls*: it is [unregistered](Action::Unregister), and later resumes from the history after its
-//! last event. The engine executes the hub's [actions](Action).
+//! new event. If its stream has no [room](super::outflow) for one, the watcher is
+//! [unregistered](Action::Unregister), and is only a position in the history until the client reads
+//! again. The engine executes the hub's [actions](Action).
 //!
 //! This file handles the streams' inputs. `release` sends live events and progress notifications,
-//! `catch_up` reads history and registers watchers, and `assembly` builds the response for a
-//! revision that exceeds one history read. `pins` protects needed history from compaction,
-//! `access` follows changes to users and roles, and `suspension` moves a stream to another core.
+//! `catch_up` reads history and registers watchers, and `transfer` sends a large revision in parts.
+//! `pin` protects needed history from compaction, `access` follows changes to users and roles, and
+//! `suspension` moves a stream to another core.
 
 mod access;
-mod assembly;
 mod catch_up;
-mod pins;
+mod pin;
 mod release;
 mod suspension;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,9 +28,9 @@ use cored_proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 
-use super::response::{EncodedHeader, ResponseMemory};
+use super::outflow::{Connection, Outflow};
+use super::response::EncodedHeader;
 use super::round_robin::RoundRobin;
-use super::shares::{ClientAccount, Shares, WatchBudgets};
 use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
 use super::{MatchedEvent, MessageRun, StreamError, StreamId, WatchInput, WatcherId};
@@ -38,10 +38,10 @@ use crate::auth;
 use crate::mvcc::VersionId;
 use crate::tenants::WatcherQuota;
 use crate::types::{CoreId, KeyRange, Revision};
-use assembly::Assembly;
 use catch_up::ReadBudget;
-use pins::{HistoryPins, Pin};
+use pin::{HistoryPin, Pin};
 pub use suspension::SuspendedStream;
+pub(super) use transfer::Transfer;
 
 /// The watch ID of responses that address no watcher, or all of a stream's watchers.
 const NO_WATCH_ID: i64 = -1;
@@ -51,11 +51,6 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const TOO_MANY: &str = "etcdserver: too many requests";
 const EXHAUSTED: &str = "rpc error: code = ResourceExhausted desc = ";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
-
-/// Limit on a stream's deferred requests. A stream starts to defer them when its unread bytes
-/// exceed twice `HubConfig::waiting_bytes_max`. A further request fails the stream, so that a
-/// client that reads no responses cannot take unbounded memory, and none waits for a response forever.
-const DEFERRED_MAX: usize = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HubConfig {
@@ -68,14 +63,17 @@ pub struct HubConfig {
     pub max_request_bytes: usize,
     /// `--watch-progress-notify-interval`. Each stream adds up to 10% jitter.
     pub progress_notify_ms: u64,
-    /// A stream's watchers stall when it has more unread bytes than this.
-    pub waiting_bytes_max: usize,
-    /// The member's budget for responses, shared by its clients.
-    pub responses_bytes_max: usize,
-    /// Approximate size of one history read.
+    /// What a stream may have unread beyond its window. Once more than half of this has been sent,
+    /// [`WatchInput::Sent`] must follow without delay.
+    pub unread_bytes: usize,
+    /// The approximate size of the largest history read.
     pub history_bytes: usize,
-    /// Maximum number of watchers on the member. Each takes about a kilobyte.
-    pub watchers_max: usize,
+    /// The most reads in flight that may return many events.
+    pub reads_max: usize,
+}
+
+impl HubConfig {
+    pub const UNREAD_BYTES: usize = 8 << 10;
 }
 
 impl Default for HubConfig {
@@ -85,10 +83,9 @@ impl Default for HubConfig {
             member_id: 0,
             max_request_bytes: 3 << 19,
             progress_notify_ms: 600_000,
-            waiting_bytes_max: 8 << 20,
-            responses_bytes_max: 128 << 20,
+            unread_bytes: HubConfig::UNREAD_BYTES,
             history_bytes: 512 << 10,
-            watchers_max: 1 << 20,
+            reads_max: 16,
         }
     }
 }
@@ -122,19 +119,20 @@ pub enum Action {
     },
     /// Remove `watcher` from all shards.
     Unregister { watcher: WatcherId },
-    /// Read up to about `max_bytes` of history, from `from` up to the watermark. Reply with
-    /// [`Hub::history`], [`Hub::compacted`] or [`Hub::unreadable`].
+    /// Read up to about `max_bytes` of history, from `from` up to `through` and the watermark. Reply
+    /// with [`Hub::history`], [`Hub::compacted`] or [`Hub::unreadable`].
     History {
         watcher: WatcherId,
         range: KeyRange,
         from: VersionId,
+        through: Revision,
         prev_kv: bool,
         max_bytes: usize,
         /// As for [`Action::Register`].
         pin: Option<Pin>,
     },
-    /// Send encoded `WatchResponse`s. They count as unread until [`WatchInput::Sent`] reports their
-    /// length.
+    /// Send encoded `WatchResponse`s. They count as unread until [`WatchInput::Sent`] reports
+    /// them.
     Send { stream: StreamId, responses: MessageRun },
     /// The stream has left this hub, because its connection moves to another core. Pass `state` to
     /// that core's hub with [`WatchInput::Resume`]. This action follows the stream's last `Send`
@@ -168,18 +166,19 @@ pub struct Counts {
 /// - Every watcher's stream is open, and maps the watch ID to the watcher's index.
 /// - Every open stream has exactly one entry in `progress_due`.
 /// - `pending_deliveries` is the total number of recipients in `pending`.
-/// - At most one revision is being assembled, and its watcher has a read in flight.
+/// - A stream that may read is in `ready`. Its transfer's watcher is reading, or is its first queued one.
 #[derive(Debug, Default)]
 pub struct Hub {
     core: CoreId,
     config: HubConfig,
-    memory: ResponseMemory,
     term: u64,
     leader_id: u64,
     /// The watermark of the last [`Hub::advance`]. No event up to it is left in `pending`.
     watermark: Revision,
     compacted: Revision,
     streams: BTreeMap<StreamId, Stream>,
+    /// Streams that have failed or moved. Their unread responses stay charged until they are closed.
+    ended: BTreeMap<StreamId, Outflow>,
     watchers: NumberedSlots<Watcher>,
     /// Events above the watermark, for live and registering watchers. Bounded by the number of
     /// writes in flight.
@@ -190,21 +189,12 @@ pub struct Hub {
     /// [`Hub::advance`] makes them catch up from the history.
     overflowed: Vec<u64>,
     read_budget: ReadBudget,
-    /// Each client's share of the response memory, and the queue for history reads. A watcher in
-    /// phase `Queued` waits there, in `awaiting_read` or in `awaiting_assembly`.
-    shares: Shares,
-    /// The numbers of the watchers with a request in flight that may return many events: a history
+    /// The queue for history reads.
+    ready: RoundRobin,
+    /// The streams with a request in flight that may return many events, by watcher number: a history
     /// read, or the registration that follows a catch-up.
-    reads: BTreeSet<u64>,
-    /// A stream with `has_large_reads` runs only one history read at a time. The key is the number
-    /// of the watcher that is reading. The value lists the stream's `Queued` watchers that wait for
-    /// that read to complete.
-    awaiting_read: BTreeMap<u64, Vec<u64>>,
-    /// The revision that is being assembled from several history reads.
-    assembly: Option<Assembly>,
-    /// `Queued` watchers that need an assembly, and found `assembly` in use.
-    awaiting_assembly: RoundRobin,
-    pins: HistoryPins,
+    reads: BTreeMap<u64, StreamId>,
+    history: HistoryPin,
     /// The watchers in phase `Ahead`, as pairs of the awaited watermark and the watcher number.
     awaiting_watermark: Vec<(Revision, u64)>,
     /// The streams that wait for the response to a progress request.
@@ -223,45 +213,14 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// The only hub of a member.
     pub fn new(core: CoreId, config: HubConfig) -> Hub {
-        Hub::sharing(
-            core,
-            config,
-            &WatchBudgets::new(config.responses_bytes_max, config.watchers_max, 1),
-        )
-    }
-
-    /// One of several hubs; see also [`Hub::wake_waiting`].
-    pub fn sharing(core: CoreId, config: HubConfig, budgets: &WatchBudgets) -> Hub {
-        let memory = budgets.memory.clone();
-        let shares = Shares::new(core, budgets);
-        Hub { core, config, memory, shares, ..Hub::default() }
-    }
-
-    /// Call at the end of a turn. If this core's clients have released memory, adds the other cores
-    /// whose watchers wait for it.
-    pub fn wake_waiting(&mut self, wake: &mut Vec<CoreId>) {
-        self.shares.wake_waiting(wake);
+        Hub { core, config, ..Hub::default() }
     }
 
     /// Sets the leader and the term for response headers.
     pub fn set_leader(&mut self, leader_id: u64, term: u64) {
         self.leader_id = leader_id;
         self.term = term;
-    }
-
-    /// Sets how much memory responses may borrow. A stream fails with
-    /// [`StreamError::NoMemory`] if a single revision's events need more.
-    pub fn set_unused_memory_bytes(&mut self, bytes: u64) {
-        self.shares.unused_bytes = bytes as usize;
-    }
-
-    /// Called before `Hub::matched` for an incomplete event at revision `pin + 1`: the placeholder
-    /// of a large revision (R12), or an event that lacks its `prev_kv`. Keeps the history from
-    /// `pin` on readable, so that live watchers can read that revision from it.
-    pub fn pin(&mut self, pin: Pin) {
-        self.pins.add(pin);
     }
 
     /// Handles an input from stream `id`. A watcher is created only if `auth` allows it, because
@@ -276,19 +235,20 @@ impl Hub {
     ) {
         let is_request = matches!(
             input,
-            WatchInput::Identified(_) | WatchInput::Request(_) | WatchInput::Rejected(_)
+            WatchInput::Identified(_)
+                | WatchInput::Request(_)
+                | WatchInput::Rejected(_)
+                | WatchInput::LoginOutdated
+                | WatchInput::Suspend
         );
         if is_request
             && let Some(stream) = self.streams.get_mut(&id)
-            && stream.must_defer(self.config.waiting_bytes_max)
+            && (stream.is_in_revision() || !stream.deferred.is_empty())
         {
-            if stream.deferred.len() >= DEFERRED_MAX {
-                return self.fail(id, StreamError::TooManyRequests, out);
-            }
             return stream.deferred.push_back(input);
         }
         match input {
-            WatchInput::Open { client, owner } => self.open(id, client, owner, now.now_ms),
+            WatchInput::Open(connection) => self.open(id, connection, now.now_ms),
             WatchInput::Identified(principal) => {
                 if let Some(stream) = self.streams.get_mut(&id) {
                     stream.principal = Some(principal);
@@ -296,13 +256,26 @@ impl Hub {
             }
             WatchInput::Request(request) => self.request(id, request, auth, now, out),
             WatchInput::Rejected(reason) => self.reject(id, reason, now.watermark, out),
-            WatchInput::Sent { bytes } => self.sent(id, bytes, auth, now, out),
+            WatchInput::Sent { bytes, window_bytes } => {
+                let Some(stream) = self.streams.get_mut(&id) else { return };
+                stream.outflow.sent(bytes, window_bytes);
+                stream.sent_ms = now.now_ms;
+                if !stream.is_in_revision() && !stream.deferred.is_empty() {
+                    for input in std::mem::take(&mut stream.deferred) {
+                        self.input(id, input, auth, now, out);
+                    }
+                }
+                self.schedule(id, out);
+            }
             WatchInput::LoginOutdated => self.fail(id, StreamError::AccessChanged, out),
             WatchInput::Suspend => self.suspending.push(id),
             WatchInput::Resume { state, unread_bytes } => {
                 self.resume(id, *state, unread_bytes, auth, now, out);
             }
-            WatchInput::Close => self.close(id, out),
+            WatchInput::Close => {
+                self.end(id, out);
+                self.ended.remove(&id);
+            }
         }
     }
 
@@ -333,37 +306,35 @@ impl Hub {
         self.sent_events
     }
 
-    fn open(&mut self, id: StreamId, client: u64, owner: u64, now_ms: u64) {
+    fn open(&mut self, id: StreamId, connection: Connection, now_ms: u64) {
         let progress_due_ms = now_ms + self.progress_period_ms(id);
         self.progress_due.insert((progress_due_ms, id));
-        let account = self.shares.open(client, owner);
-        self.streams.insert(id, Stream { progress_due_ms, account, ..Stream::default() });
+        let outflow = Outflow::new(connection, self.config.unread_bytes);
+        // A stream that has moved away and back can still have reads in flight.
+        let reads = self.reads.values().filter(|stream| **stream == id).count();
+        self.streams.insert(id, Stream { progress_due_ms, outflow, reads, ..Stream::default() });
     }
 
-    fn close(&mut self, id: StreamId, out: &mut Vec<Action>) {
+    /// Removes a stream with its watchers.
+    fn end(&mut self, id: StreamId, out: &mut Vec<Action>) {
         let Some(mut stream) = self.streams.remove(&id) else { return };
         self.progress_requests.remove(&id);
         let was_scheduled = self.progress_due.remove(&(stream.progress_due_ms, id));
         debug_assert!(was_scheduled, "an open stream has no time for progress notifications");
-        // The stream's unread bytes no longer count toward its client's share.
-        stream.received(stream.waiting_bytes);
-        self.shares.has_released = true;
-        for &index in stream.watchers.values() {
-            stream.account.remove_watcher(&self.watchers.get(index).range);
-        }
-        self.shares.close(stream.account);
         for index in stream.watchers.into_values() {
+            stream.outflow.remove_watcher(&self.watchers.get(index).range);
             self.remove_watcher(index, out);
         }
-        self.start_reads(out);
+        self.ended.insert(id, stream.outflow);
     }
 
     fn fail(&mut self, id: StreamId, error: StreamError, out: &mut Vec<Action>) {
-        if self.streams.contains_key(&id) {
+        let Some(stream) = self.streams.get(&id) else { return };
+        if !stream.is_in_revision() {
             self.send_last_progress(id, out);
-            self.close(id, out);
-            out.push(Action::Failed { stream: id, error });
         }
+        self.end(id, out);
+        out.push(Action::Failed { stream: id, error });
     }
 
     fn request(
@@ -416,7 +387,7 @@ impl Hub {
             return self.fail(stream_id, StreamError::AccessChanged, out);
         } else if request.watch_id != 0 && stream.watchers.contains_key(&request.watch_id) {
             Some(DUPLICATE_ID)
-        } else if !stream.account.add_watcher(&range) {
+        } else if !stream.outflow.admits_watcher(&range) {
             Some(TOO_MANY)
         } else {
             None
@@ -432,6 +403,7 @@ impl Hub {
             0 => now.watermark.next(),
             start => Revision(start),
         };
+        stream.outflow.add_watcher(&range);
         let filters = |kind: FilterType| request.filters.contains(&(kind as i32));
         let index = self.watchers.insert(Watcher {
             stream: stream_id,
@@ -457,6 +429,7 @@ impl Hub {
         self.send_control(stream_id, now.watermark, &created, out);
         self.note_compaction(now.compacted);
         if next > now.watermark {
+            self.history.protect(index);
             self.register(index, false, out);
         } else {
             self.queue(index, out);
@@ -483,6 +456,8 @@ impl Hub {
         let canceled =
             pb::WatchResponse { watch_id, canceled: true, ..pb::WatchResponse::default() };
         self.send_control(id, watermark, &canceled, out);
+        // The watcher's transfer may have kept the others from reading.
+        self.schedule(id, out);
     }
 
     /// Removes a watcher from its stream and from the hub.
@@ -491,8 +466,8 @@ impl Hub {
         let stream = self.streams.get_mut(stream).expect("a watcher's stream is open");
         let removed = stream.watchers.remove(id);
         debug_assert_eq!(removed, Some(index), "a watcher is missing from its stream");
-        stream.account.remove_watcher(range);
-        stream.stalled.remove(&index);
+        stream.outflow.remove_watcher(range);
+        stream.transfer.take_if(|transfer| transfer.index == index);
         self.remove_watcher(index, out);
     }
 
@@ -500,43 +475,13 @@ impl Hub {
     fn remove_watcher(&mut self, index: usize, out: &mut Vec<Action>) {
         let number = self.watchers.number(index);
         let watcher = self.watchers.remove(index);
-        self.pins.release(index);
+        self.history.release(index);
         self.denied.remove(&number);
         // Unregister only a live watcher. A registration in progress may not have reached every
         // shard yet, so it is undone later, when the shards' reply arrives.
         if matches!(watcher.phase, Phase::Live) {
             out.push(Action::Unregister { watcher: self.watcher_id(number) });
         }
-    }
-
-    /// Handles [`WatchInput::Sent`]. Once the stream's unread bytes are down to half of the limit,
-    /// its stalled watchers and deferred inputs resume.
-    fn sent(
-        &mut self,
-        id: StreamId,
-        bytes: usize,
-        auth: &auth::Store,
-        now: Now,
-        out: &mut Vec<Action>,
-    ) {
-        let Some(stream) = self.streams.get_mut(&id) else { return };
-        stream.received(bytes);
-        self.shares.has_released = true;
-        if stream.waiting_bytes <= self.config.waiting_bytes_max / 2 {
-            let mut stalled = Vec::from_iter(std::mem::take(&mut stream.stalled));
-            // The stream may stall again before each of these watchers has had a history read, so
-            // those that are furthest behind go first.
-            stalled.sort_by_key(|index| self.watchers.get(*index).next);
-            for index in stalled {
-                self.queue(index, out);
-            }
-            if let Some(stream) = self.streams.get_mut(&id) {
-                for input in std::mem::take(&mut stream.deferred) {
-                    self.input(id, input, auth, now, out);
-                }
-            }
-        }
-        self.start_reads(out);
     }
 
     /// Sends a response without events. `revision` goes into its header.
@@ -560,12 +505,7 @@ impl Hub {
             raft_term: self.term,
             leader_id: self.leader_id,
         };
-        EncodedHeader::new(&header, &self.memory)
-    }
-
-    /// The account of a watcher's client.
-    fn account_of(&self, index: usize) -> &ClientAccount {
-        &self.streams[&self.watchers.get(index).stream].account
+        EncodedHeader::new(&header)
     }
 
     fn watcher_id(&self, number: u64) -> WatcherId {
@@ -598,7 +538,7 @@ fn send(
     out: &mut Vec<Action>,
 ) {
     let stream = streams.get_mut(&id).expect("a watcher's stream is open");
-    stream.add(responses.len_bytes());
+    stream.outflow.add(responses.memory_bytes());
     out.push(Action::Send { stream: id, responses });
 }
 

@@ -96,8 +96,6 @@ impl Hub {
     /// - The read budget is renewed before any step that can start a history read.
     /// - Overflowed watchers are restarted before `release`. They have missed events, and `release`
     ///   would otherwise send them later ones.
-    /// - The pins of incomplete events (see `pins`) are dropped after `release`, because `release`
-    ///   hands those pins to the watchers that must read the events from the history.
     /// - Progress is reported last, because it tells a client that it has been sent all events up
     ///   to the watermark.
     pub fn advance(&mut self, now: Now, out: &mut Vec<Action>) {
@@ -105,12 +103,11 @@ impl Hub {
         self.watermark = self.watermark.max(now.watermark);
         self.read_budget.renew();
         self.restart_overflowed(sent_through, out);
-        self.pins.expire(now.now_ms);
+        self.expire_protection(now.now_ms);
         self.note_compaction(now.compacted);
         self.resume_ahead(out);
         if self.first_pending_revision().is_some_and(|first| first <= self.watermark) {
             self.release(out);
-            self.pins.retain(|revision| revision > self.watermark);
         }
         self.start_reads(out);
         while let Some(&(due_ms, stream)) = self.progress_due.first()
@@ -123,12 +120,8 @@ impl Hub {
         }
     }
 
-    /// When [`Hub::advance`] must next be called: for progress notifications and requests, or for
-    /// watchers that wait, because the unused memory changes without notice.
+    /// When [`Hub::advance`] must next be called for progress notifications and requests.
     pub fn next_due_ms(&self) -> u64 {
-        if self.shares.has_waiting() {
-            return 0;
-        }
         if !self.progress_requests.is_empty() {
             return self.progress_check_due_ms;
         }
@@ -161,7 +154,6 @@ impl Hub {
         for matched in dropped.values() {
             self.pending_deliveries -= matched.watchers.len();
         }
-        self.pins.retain(|revision| revision <= watermark);
         // A watcher in phase `Ahead` could not register, because a shard had too many events above
         // the watermark. Those events have now been rolled back, so the watcher need not wait any
         // longer. Lower its awaited revision, so that the next `advance` resumes the watcher.
@@ -218,11 +210,9 @@ impl Hub {
         }
     }
 
-    /// Sends each watcher in `touched`, a list of indexes, its batch of `events`. In three cases,
-    /// the watcher instead stops being live, and reads the batch from the history later:
-    /// - Its stream has too many unread bytes.
-    /// - The batch does not fit in its client's share of the response memory.
-    /// - The batch has a placeholder, or an event without the `prev_kv` that the watcher wants.
+    /// Sends each watcher in `touched`, a list of indexes, its batch of `events`. The watcher instead
+    /// stops being live, and reads the batch from the history later, if its stream has no room for it,
+    /// or if the batch has a placeholder or lacks a `prev_kv` that the watcher wants.
     fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
         let header = self.header(self.watermark);
         let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
@@ -237,26 +227,16 @@ impl Hub {
                 && watcher.stream == id
             {
                 rest = others;
-                let is_stalled = stream.waiting_bytes > self.config.waiting_bytes_max;
-                if !is_stalled {
-                    shared.select(watcher, events);
-                }
-                if is_stalled
-                    || shared.needs_history
-                    || !self.shares.has_room(&stream.account, shared.bytes)
+                shared.select(watcher, events);
+                if shared.needs_history
+                    || !shared.send(watcher, stream, &header, fragment_bytes, out)
                 {
                     let unsent = std::mem::take(&mut watcher.batch);
-                    let next = events[unsent[0] as usize].revision;
-                    if is_stalled {
-                        self.stall(index, next, out);
-                    } else {
-                        self.read_again(index, next, out);
-                    }
-                    // Those calls ended the borrow of `stream`. The outer loop looks it up again,
+                    self.read_again(index, events[unsent[0] as usize].revision, out);
+                    // That call ended the borrow of `stream`. The outer loop looks it up again,
                     // and continues with the remaining watchers.
                     break;
                 }
-                send_shared(shared.bodies(watcher, &header, fragment_bytes), watcher, stream, out);
                 self.sent_events += watcher.batch.len() as u64;
                 watcher.batch.clear();
                 watcher.quiet = false;
@@ -298,8 +278,8 @@ impl Hub {
         self.progress_due.remove(&(stream.progress_due_ms, id));
         stream.progress_due_ms = now_ms + period_ms;
         self.progress_due.insert((stream.progress_due_ms, id));
-        if stream.waiting_bytes > self.config.waiting_bytes_max {
-            // The client is not reading its responses, so skip this round of notifications.
+        if stream.is_in_revision() || !stream.outflow.is_open() {
+            // The client has other responses to read, so skip this round of notifications.
             return;
         }
         let mut notified = Vec::new();
@@ -395,41 +375,46 @@ impl<'a> SharedBatch<'a> {
         self.bodies.clear();
     }
 
-    /// The encoded responses, without a watch ID, for the watcher last passed to `select`.
-    fn bodies(
+    /// Sends the batch to the watcher last passed to `select`. Returns false if its stream has no room.
+    ///
+    /// A single response is sent, if possible, by adding the watcher's ID to the stream's latest
+    /// `MessageRun`. Several always start new runs, so that the fragments of one stay adjacent.
+    fn send(
         &mut self,
         watcher: &Watcher,
+        stream: &mut Stream,
         header: &EncodedHeader,
         fragment_bytes: usize,
-    ) -> &[Bytes] {
-        let splits_differently = watcher.wants.fragments && self.id_len != id_len(watcher.id);
-        if self.bodies.is_empty() || splits_differently {
+        out: &mut Vec<Action>,
+    ) -> bool {
+        if watcher.wants.fragments && self.id_len != id_len(watcher.id) {
             self.bodies.clear();
+        }
+        if let [body] = &self.bodies[..]
+            && let Some(Action::Send { stream: to, responses }) = out.get_mut(stream.last_send)
+            && *to == watcher.stream
+            && stream.accepts(MessageRun::ID_BYTES)
+            && responses.try_add(body, watcher.id)
+        {
+            stream.outflow.add(MessageRun::ID_BYTES);
+            return true;
+        }
+        if !stream.accepts(self.bytes) {
+            return false;
+        }
+        if self.bodies.is_empty() {
             self.id_len = id_len(watcher.id);
             encode(header, watcher, &self.events, fragment_bytes, &mut |body| {
                 self.bodies.push(body)
             });
         }
-        &self.bodies
-    }
-}
-
-/// Sends `bodies` to the watcher. A single body is sent, if possible, by adding the watcher's ID to
-/// the stream's latest `MessageRun`. Several bodies always start new runs, so that the fragments of
-/// a response stay adjacent.
-fn send_shared(bodies: &[Bytes], watcher: &Watcher, stream: &mut Stream, out: &mut Vec<Action>) {
-    if let [body] = bodies
-        && let Some(Action::Send { stream: to, responses }) = out.get_mut(stream.last_send)
-        && *to == watcher.stream
-        && responses.try_add(body, watcher.id)
-    {
-        return stream.add(body.len() + id_len(watcher.id));
-    }
-    for body in bodies {
-        stream.add(body.len() + id_len(watcher.id));
-        stream.last_send = out.len();
-        let responses = MessageRun::new(body.clone(), watcher.id);
-        out.push(Action::Send { stream: watcher.stream, responses });
+        for body in &self.bodies {
+            let responses = MessageRun::new(body.clone(), watcher.id);
+            stream.outflow.add(responses.memory_bytes());
+            stream.last_send = out.len();
+            out.push(Action::Send { stream: watcher.stream, responses });
+        }
+        true
     }
 }
 

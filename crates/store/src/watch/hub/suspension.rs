@@ -5,9 +5,7 @@
 //! it catches up from the history. Unless the watcher had already fallen behind, that history is
 //! pinned, so that a compaction does not cancel the watcher. The client notices nothing.
 
-use std::collections::VecDeque;
-
-use super::pins::{Pin, WatcherPin};
+use super::pin::Pin;
 use super::{Action, Hub, Now};
 use crate::auth::{self, Principal};
 use crate::tenants::WatcherSlot;
@@ -26,11 +24,8 @@ pub struct SuspendedStream {
     pub principal: Option<Principal>,
     watchers: Vec<SuspendedWatcher>,
     next_id: i64,
-    deferred: VecDeque<WatchInput>,
     has_progress_request: bool,
     progress_due_ms: u64,
-    /// The part of its unread bytes that did not count toward the budget.
-    borrowed_bytes: usize,
 }
 
 /// The fields of a [`Watcher`] that move to the other core, and its pin on the history.
@@ -44,7 +39,7 @@ struct SuspendedWatcher {
     is_canceled: bool,
     quiet: bool,
     slot: Option<WatcherSlot>,
-    pin: Option<WatcherPin>,
+    pin: Option<Pin>,
 }
 
 impl SuspendedStream {
@@ -61,14 +56,18 @@ impl Hub {
 
     /// Removes streams that wait to be suspended, and emits each one's state in an
     /// [`Action::Suspended`]. If they have many watchers, some streams are left for the next call.
-    /// Call this after [`Hub::advance`], with a `pin` on the watermark that `advance` was given.
-    pub fn suspend(&mut self, pin: &Pin, out: &mut Vec<Action>) {
+    /// Call this after [`Hub::advance`].
+    pub fn suspend(&mut self, out: &mut Vec<Action>) {
         let mut suspended = 0;
         while suspended < TURN_WATCHERS_MAX
             && let Some(id) = self.suspending.pop()
         {
             // The stream may have been closed since it asked to be suspended.
             let Some(stream) = self.streams.get_mut(&id) else { continue };
+            if stream.is_in_revision() {
+                stream.deferred.push_back(WatchInput::Suspend);
+                continue;
+            }
             suspended += stream.watchers.len();
             let mut watchers = Vec::with_capacity(stream.watchers.len());
             for &index in stream.watchers.values() {
@@ -78,9 +77,9 @@ impl Hub {
                     Some(next) => next.max(self.watermark.next()),
                     None => watcher.next,
                 };
-                // `pin` keeps the history only from the watermark on, so it does not help a watcher
-                // that is further behind.
-                let fresh_pin = if next >= **pin { Some(pin) } else { None };
+                if watcher.live_from().is_some() {
+                    self.history.protect(index);
+                }
                 watchers.push(SuspendedWatcher {
                     id: watcher.id,
                     range: watcher.range.clone(),
@@ -90,19 +89,17 @@ impl Hub {
                     is_canceled: matches!(watcher.phase, Phase::Canceled),
                     quiet: watcher.quiet,
                     slot: watcher.slot.take(),
-                    pin: self.pins.export(index, fresh_pin),
+                    pin: self.history.of(index),
                 });
             }
             let state = SuspendedStream {
                 principal: stream.principal.take(),
                 watchers,
                 next_id: stream.next_id,
-                deferred: std::mem::take(&mut stream.deferred),
                 has_progress_request: self.progress_requests.contains(&id),
                 progress_due_ms: stream.progress_due_ms,
-                borrowed_bytes: stream.waiting_bytes.min(stream.account.borrowed_bytes()),
             };
-            self.close(id, out);
+            self.end(id, out);
             out.push(Action::Suspended { stream: id, state: Box::new(state) });
         }
     }
@@ -127,8 +124,7 @@ impl Hub {
         if !state.watchers.iter().all(is_permitted) {
             return self.fail(id, StreamError::AccessChanged, out);
         }
-        stream.add(unread_bytes);
-        stream.account.mark_borrowed(state.borrowed_bytes.min(unread_bytes));
+        stream.outflow.add(unread_bytes);
         stream.principal = state.principal;
         stream.next_id = state.next_id;
         self.progress_due.remove(&(stream.progress_due_ms, id));
@@ -139,9 +135,6 @@ impl Hub {
         }
         for watcher in state.watchers {
             self.resume_watcher(id, watcher, out);
-        }
-        for input in state.deferred {
-            self.input(id, input, auth, now, out);
         }
     }
 
@@ -154,7 +147,7 @@ impl Hub {
         let SuspendedWatcher { id, range, wants, start, next, is_canceled, quiet, slot, pin } =
             watcher;
         let stream = self.streams.get_mut(&stream_id).expect("checked by the caller");
-        stream.account.adopt_watcher(&range);
+        stream.outflow.add_watcher(&range);
         let index = self.watchers.insert(Watcher {
             stream: stream_id,
             id,
@@ -172,7 +165,7 @@ impl Hub {
             return;
         }
         if let Some(pin) = pin {
-            self.pins.import(index, pin);
+            self.history.import(index, pin);
         }
         self.queue(index, out);
     }

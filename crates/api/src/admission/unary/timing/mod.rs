@@ -174,13 +174,13 @@ impl UnaryCall {
         let took = ended - timer.arrived;
         self.api.metrics.durations.calls[method as usize].latency.observe(took);
         match response {
-            Ok(Response::Large(LargeResponse { len_bytes, chunks })) => {
+            Ok(Response::Large(LargeResponse { len_bytes, window, chunks })) => {
                 let noted = self.describe(&timer, ended, None, None);
                 let api = Rc::clone(&self.api);
                 let step = Some(Trace::Blocked(Wait::Client));
                 let timer = Timer { arrived: ended, step, since: ended, earlier: None };
                 let chunks = Box::pin(TimedChunks { api, noted, timer, bytes: len_bytes, chunks });
-                return Ok(Response::Large(LargeResponse { len_bytes, chunks }));
+                return Ok(Response::Large(LargeResponse { len_bytes, window, chunks }));
             }
             _ if !self.api.is_slow(took) => {}
             Ok(Response::Whole(ref message, _)) => {

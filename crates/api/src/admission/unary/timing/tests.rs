@@ -127,7 +127,7 @@ fn a_call_that_exceeds_its_share_waits_for_memory() {
     let account = TestMemory::new(1 << 20, Duration::MAX).account();
     let mut cx = Context::from_waker(std::task::Waker::noop());
     let mut held = Vec::new();
-    while let Poll::Ready(more) = std::pin::pin!(account.reserve(1 << 10)).poll(&mut cx) {
+    while let Poll::Ready(more) = std::pin::pin!(account.reserve(8 << 10)).poll(&mut cx) {
         held.push(more);
     }
     let caller = Caller { memory: account.clone(), ..Caller::default() };

@@ -10,11 +10,12 @@ use super::*;
 use crate::mvcc::{Value, VersionRef};
 use crate::types::LeaseId;
 
-mod assembly;
 mod model;
+mod outflow;
+mod pin;
 mod runs;
-mod shares;
 mod suspension;
+mod transfer;
 
 const S: StreamId = StreamId(7);
 
@@ -43,9 +44,14 @@ impl Harness {
         hub.set_leader(3, 4);
         let now = Now { watermark: Revision(w), compacted: Revision(0), now_ms: 0 };
         let mut harness = Harness { hub, now, actions: VecDeque::new() };
-        harness.input(WatchInput::Open { client: 1, owner: 1 });
+        harness.input(WatchInput::Open(Connection::new(1, 1, None)));
+        harness.sent(0, usize::MAX / 2);
         harness.advance(w);
         harness
+    }
+
+    fn sent(&mut self, bytes: usize, window_bytes: usize) {
+        self.input(WatchInput::Sent { bytes, window_bytes });
     }
 
     fn call<T>(&mut self, f: impl FnOnce(&mut Hub, Now, &mut Vec<Action>) -> T) -> T {
@@ -78,6 +84,7 @@ impl Harness {
     fn advance(&mut self, w: i64) {
         self.now.watermark = Revision(w);
         self.call(|hub, now, out| hub.advance(now, out));
+        self.hub.update_pin(self.now.compacted, Pin::new);
     }
 
     fn matched(&mut self, event: &Event, watchers: &[WatcherId]) {
@@ -392,7 +399,7 @@ fn a_watcher_that_is_canceled_while_it_registers_leaves_nothing_behind() {
     harness.call(|hub, _, out| hub.registered(watcher, Vec::new(), out));
     assert_eq!(harness.action(), Action::Unregister { watcher });
     harness.input(WatchInput::Close);
-    harness.input(WatchInput::Sent { bytes: 1 });
+    harness.sent(1, 0);
     harness.create(on("a"));
     harness.assert_idle();
 }
@@ -514,26 +521,6 @@ fn a_watcher_created_above_the_released_watermark_is_not_ahead_of_it() {
 }
 
 #[test]
-fn events_wait_while_their_client_is_over_its_memory_share() {
-    let config =
-        HubConfig { responses_bytes_max: 1000, history_bytes: 500, ..HubConfig::default() };
-    let mut harness = Harness::with(5, config);
-    let watcher = harness.live(on("a"));
-    harness.matched(&put("a", 6, &"x".repeat(800)), &[watcher]);
-    harness.advance(6);
-    let Action::Send { responses: first, .. } = harness.action() else { panic!("not a response") };
-    harness.matched(&put("a", 7, "y"), &[watcher]);
-    harness.advance(7);
-    assert_eq!(harness.action(), Action::Unregister { watcher });
-    harness.assert_idle();
-
-    let bytes = first.len_bytes();
-    drop(first);
-    harness.input(WatchInput::Sent { bytes });
-    assert_eq!(harness.expect_history().1, Revision(7));
-}
-
-#[test]
 fn idle_watchers_get_periodic_progress_notifications() {
     let config = HubConfig { progress_notify_ms: 1000, ..HubConfig::default() };
     let mut harness = Harness::with(5, config);
@@ -565,32 +552,11 @@ fn idle_watchers_get_periodic_progress_notifications() {
 }
 
 #[test]
-fn requests_are_deferred_under_backpressure() {
-    let config = HubConfig { waiting_bytes_max: 200, ..HubConfig::default() };
-    let mut harness = Harness::with(5, config);
-    let watcher = harness.live(on("a"));
-    harness.matched(&put("a", 6, &"v".repeat(500)), &[watcher]);
-    harness.advance(6);
-    assert_eq!(revisions(&harness.response()), [6]);
-    harness.create(on("b"));
-    harness.input(WatchInput::Rejected("no".into()));
-    harness.create(on("c"));
-    harness.assert_idle();
-    harness.input(WatchInput::Sent { bytes: 2000 });
-    for id in [1, -1, 2] {
-        let created = harness.response();
-        assert_eq!((created.created, created.watch_id), (true, id));
-        if id > 0 {
-            harness.expect_register();
-        }
-    }
-}
-
-#[test]
 fn a_slow_client_stalls_and_then_catches_up() {
-    let config = HubConfig { waiting_bytes_max: 200, ..HubConfig::default() };
+    let config = HubConfig { unread_bytes: 200, ..HubConfig::default() };
     let mut harness = Harness::with(5, config);
     let watcher = harness.live(on("a"));
+    harness.sent(usize::MAX, 100);
     let value = "v".repeat(300);
     harness.matched(&put("a", 6, &value), &[watcher]);
     harness.advance(6);
@@ -605,26 +571,17 @@ fn a_slow_client_stalls_and_then_catches_up() {
     harness.advance(9);
     harness.assert_idle();
 
-    harness.input(WatchInput::Sent { bytes: 10 });
+    harness.sent(10, 0);
     harness.assert_idle();
-    harness.input(WatchInput::Sent { bytes: 2000 });
+    harness.sent(usize::MAX, 100);
     let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(7));
     let missed = vec![put("a", 7, &value), put("a", 8, &value)];
     harness.call(|hub, _, out| hub.history(read, missed, (Revision(10), 0), out));
-    assert_eq!(revisions(&harness.response()), [7, 8]);
-    harness.expect_register();
+    assert_eq!(revisions(&harness.response()), [7], "the other one exceeds the window");
     harness.assert_idle();
-}
-
-#[test]
-fn responses_to_a_client_that_never_reads_are_bounded() {
-    let config = HubConfig { waiting_bytes_max: 1000, ..HubConfig::default() };
-    let mut harness = Harness::with(5, config);
-    for _ in 0..10_000 {
-        harness.create(pb::WatchCreateRequest { start_revision: -1, ..on("a") });
-    }
-    assert!(harness.actions.len() < 100, "{} responses wait", harness.actions.len());
+    harness.sent(usize::MAX, 100);
+    assert_eq!(harness.expect_history().1, Revision(8));
 }
 
 #[test]

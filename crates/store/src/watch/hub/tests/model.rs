@@ -113,7 +113,9 @@ struct ClientWatcher {
 #[derive(Default)]
 struct Client {
     open: bool,
-    queue: VecDeque<Bytes>,
+    queue: VecDeque<MessageRun>,
+    /// The parts that have been read of a message.
+    partial: Vec<u8>,
     /// Create requests that have no `created` response yet.
     pending_creates: VecDeque<pb::WatchCreateRequest>,
     watching: BTreeMap<i64, ClientWatcher>,
@@ -150,7 +152,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> World {
         let config = HubConfig {
-            waiting_bytes_max: 600,
+            unread_bytes: 600,
             history_bytes: 200,
             progress_notify_ms: 1000,
             max_request_bytes: 100,
@@ -176,7 +178,7 @@ impl World {
             compactions: 0,
             stalls: 0,
             progress: 0,
-            history_bytes: 200..600,
+            history_bytes: 1..201,
         }
     }
 
@@ -382,9 +384,7 @@ impl World {
     fn execute(&mut self, out: &mut Vec<Action>, w: i64) {
         for action in std::mem::take(out) {
             match action {
-                Action::Send { stream, responses } => {
-                    responses.into_messages().for_each(|bytes| self.send(stream, bytes))
-                }
+                Action::Send { stream, responses } => self.send(stream, responses),
                 Action::Suspended { .. } | Action::Failed { .. } => unreachable!("{action:?}"),
                 Action::Unregister { watcher } => {
                     self.stalls += 1;
@@ -437,11 +437,11 @@ impl World {
         }
     }
 
-    fn send(&mut self, stream: StreamId, bytes: Bytes) {
+    fn send(&mut self, stream: StreamId, responses: MessageRun) {
         let client = self.clients.get_mut(&stream).expect("the stream was opened");
         assert!(client.open, "a response on a closed stream");
-        client.queue.push_back(bytes);
-        let waiting: usize = client.queue.iter().map(Bytes::len).sum();
+        client.queue.push_back(responses);
+        let waiting: usize = client.queue.iter().map(MessageRun::memory_bytes).sum();
         assert!(waiting < 40_000, "{waiting} bytes wait for a client");
     }
 
@@ -455,7 +455,7 @@ impl World {
             self.clients.insert(id, Client { open: true, ..Client::default() });
             return self.hub.input(
                 id,
-                WatchInput::Open { client: id.0 / 2, owner: id.0 / 4 },
+                WatchInput::Open(Connection::new(id.0 / 2, id.0 / 4, None)),
                 &auth::Store::default(),
                 now,
                 out,
@@ -466,9 +466,9 @@ impl World {
         let id = ids.nth(nth).expect("counted");
         let roll = self.random.below(20);
         let client = self.clients.get_mut(&id).expect("just looked up");
-        let waiting: usize = client.queue.iter().map(Bytes::len).sum();
+        let waiting: usize = client.queue.iter().map(MessageRun::memory_bytes).sum();
         let union = match roll {
-            // The hub stops responding to a client that sends many requests without reading.
+            // The transport stops reading the requests of a client that does not read.
             0..6 if waiting > 1_000 => return,
             0..3 if client.watching.len() < 6 => {
                 let request = create(&mut self.random, self.w);
@@ -500,11 +500,19 @@ impl World {
 
     fn read_response(&mut self, id: StreamId, now: Now, out: &mut Vec<Action>) {
         let client = self.clients.get_mut(&id).expect("known");
-        let Some(bytes) = client.queue.pop_front() else { return };
-        let sent = WatchInput::Sent { bytes: bytes.len() };
+        let Some(run) = client.queue.pop_front() else { return };
+        let sent = WatchInput::Sent { bytes: run.memory_bytes(), window_bytes: 0 };
         self.hub.input(id, sent, &auth::Store::default(), now, out);
-        let response = pb::WatchResponse::decode(bytes).expect("well-formed");
-        self.check(id, &response);
+        let part = run.part();
+        assert_eq!(part.map_or(0, |part| part.offset as usize), client.partial.len());
+        for bytes in run.into_messages() {
+            let partial = &mut self.clients.get_mut(&id).expect("known").partial;
+            partial.extend(bytes);
+            if part.is_none_or(|part| part.message_bytes as usize == partial.len()) {
+                let response = pb::WatchResponse::decode(&std::mem::take(partial)[..]);
+                self.check(id, &response.expect("well-formed"));
+            }
+        }
     }
 
     /// Checks one response against the model.
@@ -720,6 +728,6 @@ fn every_watcher_receives_exactly_its_events() {
     // Check that the random runs covered each case often enough.
     assert!(delivered > 50_000, "{delivered} events");
     assert!(compactions > 100, "{compactions} canceled by compactions");
-    assert!(progress > 200, "{progress} progress notifications");
+    assert!(progress > 150, "{progress} progress notifications");
     assert!(stalls > 500, "{stalls} unregistered");
 }

@@ -13,11 +13,7 @@ fn runs(ids: impl Iterator<Item = i64>, value_bytes: usize) -> Vec<MessageRun> {
         Action::Send { responses, .. } => responses,
         other => panic!("not a response: {other:?}"),
     };
-    let runs: Vec<_> = harness.actions.drain(..).map(run).collect();
-    let bytes = runs.iter().map(MessageRun::len_bytes).sum::<usize>();
-    harness.input(WatchInput::Sent { bytes: bytes - 1 });
-    assert!(harness.hub.streams[&S].waiting_bytes > 0, "each response counts as unread");
-    runs
+    harness.actions.drain(..).map(run).collect()
 }
 
 #[test]
@@ -35,8 +31,8 @@ fn a_run_has_the_standard_encoding_for_each_watch_id() {
 }
 
 #[test]
-fn runs_are_bounded_but_share_their_buffer() {
-    let runs = runs(1..=7, 100 << 10);
-    assert_eq!(runs.iter().map(MessageRun::count).collect::<Vec<_>>(), [3, 3, 1]);
-    assert!(runs.iter().all(|run| run.rest().as_ptr() == runs[0].rest().as_ptr()));
+fn the_responses_of_a_run_take_the_memory_of_one() {
+    let [run] = &runs(1..=700, 100 << 10)[..] else { panic!("one run") };
+    assert_eq!(run.count(), 700);
+    assert!(run.memory_bytes() < 110 << 10);
 }

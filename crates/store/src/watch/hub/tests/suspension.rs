@@ -1,19 +1,16 @@
 //! A stream that moves from one hub to another.
 
-use std::sync::Arc;
-
 use super::*;
 
 /// Suspends the stream at the harness's watermark.
 fn suspend(harness: &mut Harness) -> Box<SuspendedStream> {
     harness.input(WatchInput::Suspend);
-    let pin = Arc::new(harness.now.watermark);
-    harness.call(|hub, _, out| hub.suspend(&pin, out));
+    harness.call(|hub, _, out| hub.suspend(out));
     let Some(Action::Suspended { state, .. }) = harness.actions.pop_back() else {
         panic!("expected the stream's state")
     };
     assert!(harness.actions.iter().all(|action| matches!(action, Action::Unregister { .. })));
-    assert_eq!((harness.hub.counts().streams, harness.hub.shares.watchers_weight()), (0, 0));
+    assert_eq!(Counts { pending: 0, ..harness.hub.counts() }, Counts::default());
     state
 }
 
@@ -23,6 +20,7 @@ fn a_watcher_continues_after_its_last_event_despite_a_compaction() {
     let watcher = old.live(on("a"));
     old.matched(&put("a", 6, "sent"), &[watcher]);
     old.matched(&put("a", 9, "pending"), &[watcher]);
+    old.now.compacted = Revision(8);
     old.advance(8);
     assert_eq!(revisions(&old.response()), [6]);
     old.request_progress();
@@ -30,6 +28,7 @@ fn a_watcher_continues_after_its_last_event_despite_a_compaction() {
 
     let mut new = Harness::at(20);
     new.now.compacted = Revision(15);
+    new.advance(20);
     new.input(WatchInput::Resume { state, unread_bytes: 0 });
     let Action::History { watcher, from, pin, .. } = new.action() else {
         panic!("expected a read")
@@ -52,9 +51,10 @@ fn a_watcher_waits_for_the_responses_that_its_client_has_not_read_before() {
     old.live(on("a"));
     let state = suspend(&mut old);
     let mut new = Harness::at(5);
-    let unread_bytes = new.hub.config().waiting_bytes_max + 1;
+    new.sent(0, 0);
+    let unread_bytes = new.hub.config().unread_bytes;
     new.input(WatchInput::Resume { state, unread_bytes });
     new.assert_idle();
-    new.input(WatchInput::Sent { bytes: unread_bytes });
+    new.sent(unread_bytes, 0);
     assert_eq!(new.expect_history().1, Revision(6));
 }

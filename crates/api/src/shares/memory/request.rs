@@ -1,0 +1,142 @@
+//! The memory of a request that is being received. One that exceeds its connection's share waits, and
+//! is not read meanwhile. It holds nothing of the pool while it waits, so waiting requests cannot block
+//! each other. What has arrived of it counts toward its connection, and it is rejected only if that has
+//! no room.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::{Poll, Waker};
+use std::time::Instant;
+
+use super::{Account, Class, EXHAUSTED, Holder, UNCHARGED_BYTES};
+use crate::shares::Charge;
+use crate::status::Status;
+
+pub(super) struct Entry {
+    charge: Charge,
+    began: Instant,
+    /// Wakes the task that waits for the rest of the request.
+    waker: Option<Waker>,
+}
+
+/// The charge for a request that is being received, released on drop. The default is unlimited.
+#[derive(Default)]
+pub struct PartialRequest {
+    account: Account,
+    /// The key in `Holder::partial`; `None` while nothing is charged.
+    number: Option<u64>,
+}
+
+impl Account {
+    /// An empty charge for a request that is being received.
+    pub fn partial_request(&self) -> PartialRequest {
+        PartialRequest { account: self.clone(), number: None }
+    }
+}
+
+impl Holder {
+    /// Makes the partial requests fail that began at a time that `is_long_ago`.
+    pub(super) fn evict_requests(&self, is_long_ago: impl Fn(Instant) -> bool) {
+        let mut partial = self.partial.borrow_mut();
+        for (_, Entry { charge, waker, .. }) in
+            partial.extract_if(.., |_, it| is_long_ago(it.began))
+        {
+            self.receiving.remove_awaited(charge.amount());
+            if let Some(waker) = waker {
+                waker.wake();
+            }
+        }
+    }
+}
+
+impl PartialRequest {
+    /// Changes the charge to `bytes`, and waits if that exceeds the share. `held_bytes` is what the
+    /// request takes meanwhile. Fails if the connection has no room for that.
+    pub async fn reserve(&mut self, bytes: usize, held_bytes: usize) -> Result<(), Status> {
+        if !self.try_reserve(bytes) {
+            let holder = self.account.0.as_ref().expect("an unlimited request never waits");
+            let _held = self.hold(held_bytes)?;
+            Box::pin(holder.wait(Class::Request, bytes)).await;
+            self.charge(bytes);
+        }
+        Ok(())
+    }
+
+    /// Like [`PartialRequest::reserve`], but releases the charge and returns false instead of waiting.
+    pub fn try_reserve(&mut self, bytes: usize) -> bool {
+        // A request gets the same share whether it arrives whole or in parts.
+        self.release();
+        if let Some(holder) = &self.account.0
+            && bytes > UNCHARGED_BYTES
+        {
+            if holder.admit_now(Class::Request, bytes).is_none() {
+                return false;
+            }
+            self.charge(bytes);
+        }
+        true
+    }
+
+    fn charge(&mut self, bytes: usize) {
+        let Some(holder) = &self.account.0 else { return };
+        let number = holder.memory.shares.number();
+        let entry = Entry {
+            charge: holder.charge(Class::Request, bytes),
+            began: Instant::now(),
+            waker: None,
+        };
+        holder.partial.borrow_mut().insert(number, entry);
+        holder.await_client(&holder.receiving, bytes);
+        self.number = Some(number);
+    }
+
+    /// Records that `len` more bytes have arrived. Fails if the request was evicted.
+    pub fn received(&mut self, len: usize) -> Result<(), Status> {
+        let (Some(holder), Some(number)) = (&self.account.0, self.number) else { return Ok(()) };
+        if !holder.partial.borrow().contains_key(&number) {
+            return Err(EXHAUSTED);
+        }
+        holder.receiving.add_transferred(len);
+        Ok(())
+    }
+
+    /// Charges the connection for a buffer that stays while its call does something else.
+    pub fn hold(&self, bytes: usize) -> Result<Option<Charge>, Status> {
+        self.account.hold_request(bytes)
+    }
+
+    /// Waits for `more`, the next part of the request. Fails if it is evicted in the meantime.
+    pub async fn wait<T>(&self, more: impl Future<Output = T>) -> Result<T, Status> {
+        let mut more = pin!(more);
+        poll_fn(|cx| {
+            if let Poll::Ready(more) = more.as_mut().poll(cx) {
+                return Poll::Ready(Ok(more));
+            }
+            let (Some(holder), Some(number)) = (&self.account.0, self.number) else {
+                return Poll::Pending;
+            };
+            match holder.partial.borrow_mut().get_mut(&number) {
+                Some(entry) => entry.waker = Some(cx.waker().clone()),
+                None => return Poll::Ready(Err(EXHAUSTED)),
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Releases the charge of a complete message, which admission then charges to its call.
+    pub fn release(&mut self) {
+        if let Some(number) = self.number.take()
+            && let Some(holder) = &self.account.0
+            && let Some(entry) = holder.partial.borrow_mut().remove(&number)
+        {
+            holder.receiving.remove_awaited(entry.charge.amount());
+        }
+    }
+}
+
+impl Drop for PartialRequest {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
