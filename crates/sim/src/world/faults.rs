@@ -351,6 +351,7 @@ impl World {
 
     pub(super) fn set_memory_fault(&mut self, member: usize, fault: Option<MemoryFault>) {
         let trace = self.trace();
+        self.has_lacked_memory |= fault.is_some();
         self.was_full |= fault.is_some_and(|fault| fault != MemoryFault::Short);
         self.members[member].set_memory_fault(fault, trace);
     }

@@ -122,6 +122,8 @@ pub struct World {
     has_failed_read: bool,
     /// Whether a disk or a memory has been full, which permits `NoSpace` errors.
     was_full: bool,
+    /// Whether a member has lacked memory. It then revokes pins, and lends nothing to forwarded requests.
+    has_lacked_memory: bool,
     /// Number of writes rejected for lack of space.
     rejected: usize,
     /// Number of requests that failed for lack of a leader.
@@ -195,6 +197,7 @@ impl World {
             is_corrupt: false,
             has_failed_read: false,
             was_full: false,
+            has_lacked_memory: false,
             rejected: 0,
             interrupted: 0,
             outage: None,
@@ -560,7 +563,9 @@ impl World {
             Err(Error::NoSpace | Error::Rejected(TxnError::RecordTooLarge)) => self.was_full,
             // A standby also rejects an import while another is running.
             Err(Error::TooManyRequests) => {
-                self.following.is_some() || self.settings.sizes.limits_in_flight_records()
+                self.following.is_some()
+                    || self.has_lacked_memory
+                    || self.settings.sizes.limits_in_flight_records()
             }
             _ => false,
         };

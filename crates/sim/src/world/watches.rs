@@ -149,7 +149,7 @@ impl World {
 
     /// Whether a stream's client is slow, or a lack of room may have revoked the pins.
     fn may_lose_history(&self, id: u64) -> bool {
-        id.is_multiple_of(SLOW_EVERY) || self.was_full
+        id.is_multiple_of(SLOW_EVERY) || self.was_full || self.has_lacked_memory
     }
 
     /// A compaction must not cancel a watcher that was live, and whose client has kept up.
