@@ -1,9 +1,9 @@
 //! Bounds the memory of the messages that a member must hold: a request from its first byte until its
 //! call ends, and a response from before it is built until it is sent.
 //!
-//! What exceeds its connection's [share](cored_store::pool) of the pool waits in the [`queue`]. A
+//! What exceeds its connection's [share](cored_store::pool) of the pool waits in the `queue`. A
 //! response that waits for its client leaves the pool if its connection has memory to spare. A
-//! connection that [`stalls`] with memory of the pool loses that once others have to wait.
+//! connection that `stalls` with memory of the pool loses that once others have to wait.
 
 mod queue;
 mod request;
