@@ -38,6 +38,9 @@ const CHUNK_BYTES_MIN: usize = 16 << 10;
 /// A chunk up to this size may always wait for its client at the connection's expense.
 const KEPT_CHUNK_BYTES: usize = 3 * CHUNK_BYTES_MIN;
 
+/// However much memory is unused, no more than this waits for one client outside the pool.
+const SPARE_BYTES_MAX: usize = 64 << 20;
+
 /// A response reserves at most this fraction (1/n) of the memory, so that each can proceed beside the
 /// others. It is charged in full once it exists.
 const RESERVED_DIVISOR: usize = 2;
@@ -184,13 +187,11 @@ impl Holder {
         self.share.accounts.of(class)
     }
 
-    /// How much more may wait for the client outside the pool. However much memory is unused, a
-    /// connection keeps no more than the pool could.
+    /// How much more may wait for the client outside the pool.
     fn spare(&self) -> usize {
         let account = self.account(Class::Connection);
-        account
-            .spare()
-            .min(self.memory.shares.pools.responses.size().saturating_sub(account.held()))
+        let bytes_max = self.memory.shares.pools.responses.size().min(SPARE_BYTES_MAX);
+        account.spare().min(bytes_max.saturating_sub(account.held()))
     }
 
     /// Charges `bytes` without checking the share.
