@@ -155,6 +155,11 @@ impl Stream {
         self.transfer.is_none() && self.outflow.fits(bytes)
     }
 
+    /// Whether the watcher at `index` is being sent a revision in parts.
+    pub(super) fn transfers_to(&self, index: usize) -> bool {
+        self.transfer.as_ref().is_some_and(|transfer| transfer.index == index)
+    }
+
     pub(super) fn may_read(&self) -> bool {
         let reads_singly = self.has_large_reads || self.transfer.is_some();
         !self.queued.is_empty() && (self.reads == 0 || !reads_singly) && self.outflow.is_open()

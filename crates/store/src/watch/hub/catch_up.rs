@@ -120,7 +120,7 @@ impl Hub {
         let Watcher { stream: id, next: from, .. } = *self.watchers.get(index);
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         let is_partial = end == from && end_sub > 0;
-        if stream.transfer.as_ref().is_some_and(|transfer| transfer.index == index) {
+        if stream.transfers_to(index) {
             let rest = if end == from { Some(end_sub) } else { None };
             return match self.continue_transfer(index, events, rest, out) {
                 Ok(()) => self.enqueue(index),
@@ -395,7 +395,7 @@ impl Hub {
         let watcher = self.watchers.get_mut(index);
         watcher.phase = Phase::Queued;
         let stream = self.streams.get_mut(&watcher.stream).expect("a watcher's stream is open");
-        if stream.transfer.as_ref().is_some_and(|transfer| transfer.index == index) {
+        if stream.transfers_to(index) {
             stream.queued.push_front(number);
         } else {
             stream.queued.push_back(number);
@@ -484,7 +484,7 @@ impl Hub {
     fn cancel_compacted(&mut self, index: usize, out: &mut Vec<Action>) {
         let id = self.watchers.get(index).stream;
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
-        let is_own = stream.transfer.as_ref().is_some_and(|transfer| transfer.index == index);
+        let is_own = stream.transfers_to(index);
         if stream.is_in_revision() {
             // No response can be sent now. Another watcher finds out again when its turn comes.
             return if is_own {

@@ -16,7 +16,7 @@ use crate::watch::{Event, MessageRun, Part, StreamError};
 #[derive(Debug)]
 pub(in crate::watch) struct Transfer {
     /// The watcher. The revision is its next one.
-    pub(super) index: usize,
+    pub(in crate::watch) index: usize,
     watch_id: i64,
     wants_previous: bool,
     header: EncodedHeader,
