@@ -495,8 +495,8 @@ fn canceled_costly_calls_leave_at_most_two_requests_behind() {
     }
 }
 
-#[test]
-fn few_lease_calls_of_a_user_with_large_permissions_are_in_flight() {
+/// The users are `u` and `v`.
+fn with_large_permissions() -> World {
     let mut world = World::new();
     let permission = Permission { key: vec![b'k'; 300_000].into(), ..Default::default() };
     let role = Role { name: "r".into(), key_permission: vec![permission] };
@@ -511,6 +511,33 @@ fn few_lease_calls_of_a_user_with_large_permissions_are_in_flight() {
     auth.apply(&Auth { enabled: true, revision: 2, users, roles });
     world.model.auth = Arc::new(auth);
     world.queue.publish(|view| view.auth = Some(world.model.auth.clone()));
+    world
+}
+
+#[test]
+fn renewals_of_a_user_with_large_permissions_wait_for_memory() {
+    let mut world = with_large_permissions();
+    let memory = world.memory(2 << 20).account();
+    let caller = Caller { common_name: Some("u".into()), memory, ..Caller::default() };
+    world.model.is_paused = true;
+    let mut streams = Vec::new();
+    for _ in 0..100 {
+        let stream = world.open("etcdserverpb.Lease/LeaseKeepAlive", caller.clone());
+        world.send(&stream, &pb::LeaseKeepAliveRequest { id: 5 });
+        streams.push(stream);
+    }
+    world.run();
+    assert!(world.queue.in_flight() < 20);
+    world.model.is_paused = false;
+    world.run();
+    for mut stream in streams {
+        assert!(world.receive::<pb::LeaseKeepAliveResponse>(&mut stream).is_some());
+    }
+}
+
+#[test]
+fn few_lease_calls_of_a_user_with_large_permissions_are_in_flight() {
+    let mut world = with_large_permissions();
     world.model.is_paused = true;
     let mut revoke = |user: &str| {
         let caller = Caller { common_name: Some(user.into()), ..Caller::default() };
