@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 
 use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
+use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 use tokio::task::JoinSet;
@@ -76,12 +77,23 @@ async fn watch(connection: &Connection, name: &str, start_revision: i64) -> Stre
 
 /// Starts a call of any kind, which is never continued.
 async fn stall(connection: &Connection, random: &mut Random) -> Stream {
-    let mut stream = match random.below(12) {
+    let mut stream = match random.below(15) {
         0..3 => start(connection, "KV/RangeStream", &prefix("rows")).await,
         3 => start(connection, "KV/Range", &prefix("rows")).await,
         4..8 => watch(connection, "rows", 1).await,
         8 | 9 => return watch(connection, "feed", 0).await,
         10 => return watch(connection, "big", 0).await,
+        11 => {
+            let first = pb::RangeRequest { limit: 100, ..prefix("rows") };
+            start(connection, "KV/Range", &first).await
+        }
+        12 => start(connection, "KV/Range", &prefix("big")).await,
+        13 => {
+            let one = pb::RangeRequest { key: "rows/000".into(), ..Default::default() };
+            let read = |range| pb::RequestOp { request: Some(Op::RequestRange(range)) };
+            let success = vec![read(one), read(prefix("rows")), read(prefix("rows"))];
+            start(connection, "KV/Txn", &pb::TxnRequest { success, ..Default::default() }).await
+        }
         _ => {
             let mut stream = Stream::open(connection, "KV/Put").await;
             let mut request = frame(0, &vec![0; 1 + random.index(300_000)]);
@@ -174,6 +186,40 @@ async fn run(port: u16, random: &mut Random) {
     let compaction = pb::CompactionRequest { revision, physical: true };
     call::<pb::CompactionResponse>(&writer, "KV/Compact", &compaction).await;
     live.join_all().await;
+}
+
+/// Leaves more responses unread than the pool holds, and then looks up a row on the same connection.
+async fn look_up_behind(port: u16, unread: &pb::RangeRequest) {
+    let connection = grpc::connect_from(Ipv4Addr::LOCALHOST, port, 16_000).await.unwrap();
+    let mut streams = Vec::new();
+    for _ in 0..40 {
+        streams.push(start(&connection, "KV/Range", unread).await);
+    }
+    // The others cannot all begin if they are sorted, because sorted rows stay in the pool.
+    let count = if unread.sort_order == 0 { streams.len() } else { 3 };
+    for stream in &mut streams[..count] {
+        stream.receive(1).await.unwrap();
+    }
+    let get = pb::RangeRequest { key: "rows/000".into(), ..Default::default() };
+    assert_eq!(call::<pb::RangeResponse>(&connection, "KV/Range", &get).await.count, 1);
+}
+
+#[test]
+fn unread_lists_do_not_block_the_reads_of_their_connection() {
+    let Some(cgroup) = Cgroup::with_memory("unread-lists", 256 << 20) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command.arg("--cores=1")));
+    let port = server.port();
+    grpc::runtime().block_on(async {
+        let writer = grpc::connect_from(Ipv4Addr::LOCALHOST, port, 65_535).await.unwrap();
+        for n in 0..100 {
+            put(&writer, format!("rows/{n:03}"), ROW_BYTES).await;
+        }
+        look_up_behind(port, &prefix("rows")).await;
+        let sort_order = pb::range_request::SortOrder::Descend.into();
+        look_up_behind(port, &pb::RangeRequest { sort_order, ..prefix("rows") }).await;
+    });
 }
 
 fn check_with_memory(mib: u64) {

@@ -27,7 +27,7 @@ pub struct Window(Rc<WindowState>);
 #[derive(Debug, Default)]
 struct WindowState {
     bytes: Cell<Option<usize>>,
-    allows_any_cut: Cell<bool>,
+    allows_partial_rows: Cell<bool>,
 }
 
 impl Window {
@@ -42,12 +42,12 @@ impl Window {
     }
 
     /// Lets the chunks of a response end inside a row.
-    pub fn allow_any_cut(&self) {
-        self.0.allows_any_cut.set(true);
+    pub fn allow_partial_rows(&self) {
+        self.0.allows_partial_rows.set(true);
     }
 
-    pub(crate) fn allows_any_cut(&self) -> bool {
-        self.0.allows_any_cut.get()
+    pub(crate) fn allows_partial_rows(&self) -> bool {
+        self.0.allows_partial_rows.get()
     }
 
     #[inline]

@@ -43,7 +43,7 @@ pub(super) enum Format {
 impl ChunkedBody {
     pub(super) fn grpc(response: LargeResponse, call: CallMeter) -> ChunkedBody {
         let len_bytes = Some(response.len_bytes);
-        response.window.allow_any_cut();
+        response.window.allow_partial_rows();
         ChunkedBody::new(response, Format::Grpc { len_bytes }, call)
     }
 

@@ -16,12 +16,12 @@ use cored_store::txn;
 use cored_store::types::KeyRange;
 use futures_lite::stream::{self, Stream, StreamExt};
 use prost::Message as _;
-use prost::encoding::{WireType, encode_varint, encoded_len_varint};
+use prost::encoding::{WireType, decode_varint, encode_varint, encoded_len_varint};
 
 use crate::ranges::reader::{RangeSummary, Reader};
 use crate::ranges::sorted::{Sorter, WINDOW_BYTES_MIN};
 use crate::request_queue::RequestQueue;
-use crate::shares::memory::{Account, Reservation};
+use crate::shares::memory::Reservation;
 use crate::status::Status;
 use crate::stream::Window;
 
@@ -32,6 +32,8 @@ pub(crate) const APPEND_BYTES: usize = 16 << 10;
 
 /// Protobuf field keys: field number and wire type in one byte.
 const HEADER: u8 = 1 << 3 | WireType::LengthDelimited as u8;
+/// `RangeResponse.kvs` and `PutResponse.prev_kv`. Shards encode all rows with it.
+pub(crate) const KVS: u8 = 2 << 3 | WireType::LengthDelimited as u8;
 const MORE: u8 = 3 << 3 | WireType::Varint as u8;
 const COUNT: u8 = 4 << 3 | WireType::Varint as u8;
 
@@ -62,7 +64,7 @@ impl Response {
 pub struct LargeResponse {
     pub len_bytes: u32,
     /// Chunks end after a field (at any depth) or after an embedded message's length prefix, never
-    /// inside a row, unless [`Window::allow_any_cut`] is called. The items of a repeated field are
+    /// inside a row, unless [`Window::allow_partial_rows`] is called. The items of a repeated field are
     /// contiguous. An error terminates the stream.
     pub chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
     /// The next chunk may be asked for only once the previous one has been sent.
@@ -78,6 +80,8 @@ impl fmt::Debug for LargeResponse {
 /// The rows of a range that is read in slices.
 pub(crate) struct Rows {
     reader: Reader,
+    /// The protobuf field key of each row. That of sorted rows is always [`KVS`].
+    pub(super) field_key: u8,
     rest: Remainder,
     /// Replaces `rest` for a sorted range, once the first pass is done.
     sorter: Option<Sorter>,
@@ -96,20 +100,13 @@ struct Remainder {
 }
 
 impl Rows {
-    /// Starts reading a range, first reserving memory for its slices with [`Account::reserve`].
-    /// Slices need no quorum.
-    pub(crate) async fn new(
-        queue: &Rc<RequestQueue>,
-        range: LargeRange,
-        memory: &Account,
-    ) -> Result<Rows, Status> {
-        let bytes =
-            if needs_sorting(&range.request) { WINDOW_BYTES_MIN } else { ReadLimits::RANGE.bytes };
-        let held = memory.reserve_for(true, bytes).await;
-        Ok(Rows::with(queue, range, held))
+    /// The memory to reserve for reading the rows of `request`.
+    pub(crate) fn reservation_bytes(request: &pb::RangeRequest) -> usize {
+        if needs_sorting(request) { WINDOW_BYTES_MIN } else { ReadLimits::RANGE.bytes }
     }
 
-    pub(crate) fn with(queue: &Rc<RequestQueue>, range: LargeRange, held: Reservation) -> Rows {
+    /// Starts reading a range. `held` is the memory for its slices.
+    pub(crate) fn new(queue: &Rc<RequestQueue>, range: LargeRange, held: Reservation) -> Rows {
         let request = &range.request;
         let rows = match request.limit {
             _ if request.count_only => 0,
@@ -119,12 +116,12 @@ impl Rows {
         let keys = Some(KeyRange::from_request(&request.key, &request.range_end));
         let reader = Reader::new(queue, range, held);
         let rest = Remainder { keys, rows, sent_bytes: 0 };
-        Rows { reader, rest, sorter: None, unfinished_bytes: 0 }
+        Rows { reader, field_key: KVS, rest, sorter: None, unfinished_bytes: 0 }
     }
 
     /// Call after the first pass. From now on the rows are read as the client accepts them, and no
     /// memory is held in between. Only the sorter's rows stay, because finding them takes a whole pass.
-    pub(crate) fn follow(&mut self, window: &Window) {
+    pub(crate) fn read_on_demand(&mut self, window: &Window) {
         let held = std::mem::take(&mut self.reader.held);
         if needs_sorting(self.reader.request()) {
             let bytes = held.bytes();
@@ -195,57 +192,59 @@ impl Rows {
         Ok(measured)
     }
 
-    /// The next whole rows.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        self.next_chunk(false).await
-    }
-
     /// How many bytes the next chunks must add to the last one to complete its rows.
     pub(crate) fn unfinished_bytes(&self) -> usize {
         self.unfinished_bytes
     }
 
-    /// If it `may_cut`, a chunk ends inside a row for which its connection has no memory. The rest of
-    /// that row is read again.
-    pub(crate) async fn next_chunk(&mut self, may_cut: bool) -> Result<Option<Bytes>, Status> {
+    /// The next rows, or `None` at the end. The previous chunk must have been sent.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.sorter.is_none() && needs_sorting(self.reader.request()) {
             self.measure_sorted(false).await?;
         }
-        if let Some(sorter) = &mut self.sorter {
-            return Ok(sorter.next(&mut self.reader).await?.map(BytesMut::freeze));
+        let chunk = match &mut self.sorter {
+            Some(sorter) => sorter.next(&mut self.reader).await?,
+            None => self.next_in_key_order().await?,
+        };
+        if self.reader.window.is_some() {
+            self.reader.held.start_sending_chunk(chunk.as_ref().map_or(0, BytesMut::capacity));
         }
-        let Rows { reader, rest, unfinished_bytes, .. } = self;
+        self.reader.held.received(chunk.as_ref().map_or(0, BytesMut::len));
+        Ok(chunk.map(BytesMut::freeze))
+    }
+
+    /// If the window [allows](Window::allow_partial_rows) it, a chunk ends inside a row for which its
+    /// connection has no memory. The rest of that row is read again.
+    async fn next_in_key_order(&mut self) -> Result<Option<BytesMut>, Status> {
+        let Rows { reader, field_key, rest, unfinished_bytes, .. } = self;
         while rest.rows > 0 && rest.keys.is_some() {
             let before = rest.clone();
             let sliced = reader.slice(&mut rest.keys, rest.rows, SliceOutput::Encoded).await?;
             let mut kvs = sliced.kvs;
+            if *field_key != KVS {
+                set_field_keys(&mut kvs, *field_key);
+            }
             rest.rows -= sliced.rows;
             rest.sent_bytes = before.sent_bytes.saturating_sub(kvs.len());
             if kvs.len() <= before.sent_bytes {
                 continue;
             }
-            if reader.window.is_some() {
-                let bytes_max = reader.held.account().chunk_bytes_max();
-                let is_cut = before.sent_bytes > 0 || *unfinished_bytes > 0;
-                if may_cut && (is_cut || kvs.capacity() > bytes_max) {
-                    let unsent = &kvs[before.sent_bytes..];
-                    if *unfinished_bytes == 0 {
-                        *unfinished_bytes = unsent.len();
-                    }
-                    let len = unsent.len().min(*unfinished_bytes).min(bytes_max);
-                    *unfinished_bytes -= len;
-                    if len < unsent.len() {
-                        *rest = Remainder { sent_bytes: before.sent_bytes + len, ..before };
-                    }
-                    kvs = BytesMut::from(&unsent[..len]);
-                }
-                reader.held.start_sending_chunk(kvs.capacity());
+            let bytes_max = reader.held.account().chunk_bytes_max();
+            let is_cut = before.sent_bytes > 0 || *unfinished_bytes > 0;
+            let may_cut = reader.window.as_ref().is_some_and(Window::allows_partial_rows);
+            if !may_cut || !is_cut && kvs.capacity() <= bytes_max {
+                return Ok(Some(kvs));
             }
-            reader.held.received(kvs.len());
-            return Ok(Some(kvs.freeze()));
-        }
-        if reader.window.is_some() {
-            reader.held.start_sending_chunk(0);
+            let unsent = &kvs[before.sent_bytes..];
+            if *unfinished_bytes == 0 {
+                *unfinished_bytes = unsent.len();
+            }
+            let len = unsent.len().min(*unfinished_bytes).min(bytes_max);
+            *unfinished_bytes -= len;
+            if len < unsent.len() {
+                *rest = Remainder { sent_bytes: before.sent_bytes + len, ..before };
+            }
+            return Ok(Some(BytesMut::from(&unsent[..len])));
         }
         Ok(None)
     }
@@ -262,18 +261,28 @@ impl Rows {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
         let window = Window::default();
-        self.follow(&window);
+        self.read_on_demand(&window);
         let rows = stream::try_unfold(self, |mut rows| async move {
-            let may_cut = rows.reader.window.as_ref().is_some_and(Window::allows_any_cut);
-            Ok::<_, Status>(rows.next_chunk(may_cut).await?.map(|chunk| (chunk, rows)))
+            Ok::<_, Status>(rows.next().await?.map(|chunk| (chunk, rows)))
         });
         let chunks = Box::pin(stream::once(Ok(head)).chain(rows));
         Ok(Response::Large(LargeResponse { len_bytes: len_bytes as u32, chunks, window }))
     }
 }
 
+/// Replaces the protobuf field key of each length-delimited field in `fields`.
+fn set_field_keys(fields: &mut [u8], key: u8) {
+    let mut at = 0;
+    while at < fields.len() {
+        fields[at] = key;
+        let mut rest = &fields[at + 1..];
+        let len = decode_varint(&mut rest).expect("encoded by a shard of this member");
+        at = fields.len() - rest.len() + len as usize;
+    }
+}
+
 /// Whether the request can return several rows in an order other than ascending by key.
-pub(super) fn needs_sorting(request: &pb::RangeRequest) -> bool {
+pub(crate) fn needs_sorting(request: &pb::RangeRequest) -> bool {
     txn::is_sorted(request) && !request.count_only && !request.range_end.is_empty()
 }
 

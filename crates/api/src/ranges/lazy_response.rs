@@ -10,9 +10,9 @@ use cored_engine::request::{LargeRange, RangeReply};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::stream;
-use prost::encoding::{WireType, decode_varint, encode_varint};
+use prost::encoding::{WireType, encode_varint};
 
-use crate::ranges::large::{LargeResponse, Response, Rows, needs_sorting, range_response};
+use crate::ranges::large::{KVS, LargeResponse, Response, Rows, needs_sorting, range_response};
 use crate::ranges::reader::RangeSummary;
 use crate::request_queue::RequestQueue;
 use crate::shares::memory::Reservation;
@@ -35,8 +35,6 @@ pub(crate) const RESPONSE_RANGE: u8 = field(1);
 pub(crate) const RESPONSE_PUT: u8 = field(2);
 pub(crate) const RESPONSE_DELETE: u8 = field(3);
 pub(crate) const RESPONSE_TXN: u8 = field(4);
-/// The field key of `RangeResponse.kvs` and `PutResponse.prev_kv`. Shards encode all rows with it.
-pub(crate) const KVS: u8 = field(2);
 /// `DeleteRangeResponse.prev_kvs`.
 pub(crate) const PREV_KVS: u8 = field(3);
 
@@ -88,7 +86,7 @@ impl Parts {
         range: LargeRange,
         held: &mut Reservation,
     ) -> Result<RangeSummary, Status> {
-        let mut rows = Rows::with(queue, range.clone(), std::mem::take(held));
+        let mut rows = Rows::new(queue, range.clone(), std::mem::take(held));
         let measured = rows.measure(true).await?;
         *held = rows.into_held();
         self.len_bytes += measured.rows_bytes;
@@ -173,25 +171,23 @@ impl Parts {
 struct PartReader {
     queue: Rc<RequestQueue>,
     parts: VecDeque<Part>,
-    /// The rows being sent, and their field key. `held` is moved into them until they are done.
-    rows: Option<(u8, Rows)>,
+    /// The rows being sent. `held` is moved into them until they are done.
+    rows: Option<Rows>,
     held: Reservation,
     /// The memory of the parts that are bytes, unless `held` includes that.
     kept: Reservation,
-    /// See [`Rows::follow`].
+    /// See [`Rows::read_on_demand`].
     window: Option<Window>,
 }
 
 impl PartReader {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some((key, rows)) = &mut self.rows {
-                let may_cut =
-                    *key == KVS && self.window.as_ref().is_some_and(Window::allows_any_cut);
-                if let Some(chunk) = rows.next_chunk(may_cut).await? {
-                    return Ok(Some(if *key == KVS { chunk } else { with_key(chunk, *key) }));
+            if let Some(rows) = &mut self.rows {
+                if let Some(chunk) = rows.next().await? {
+                    return Ok(Some(chunk));
                 }
-                self.held = self.rows.take().expect("just seen").1.into_held();
+                self.held = self.rows.take().expect("just seen").into_held();
             }
             match self.parts.pop_front() {
                 Some(Part::Bytes(bytes)) => {
@@ -200,27 +196,15 @@ impl PartReader {
                 }
                 Some(Part::Rows(key, range)) => {
                     let held = std::mem::take(&mut self.held);
-                    let mut rows = Rows::with(&self.queue, range, held);
+                    let mut rows = Rows::new(&self.queue, range, held);
+                    rows.field_key = key;
                     if let Some(window) = &self.window {
-                        rows.follow(window);
+                        rows.read_on_demand(window);
                     }
-                    self.rows = Some((key, rows));
+                    self.rows = Some(rows);
                 }
                 None => return Ok(None),
             }
         }
     }
-}
-
-/// Replaces the protobuf field key of each length-delimited field in `fields`.
-fn with_key(fields: Bytes, key: u8) -> Bytes {
-    let mut fields = BytesMut::from(fields);
-    let mut at = 0;
-    while at < fields.len() {
-        fields[at] = key;
-        let mut rest = &fields[at + 1..];
-        let len = decode_varint(&mut rest).expect("encoded by a shard of this member");
-        at = fields.len() - rest.len() + len as usize;
-    }
-    fields.freeze()
 }

@@ -158,7 +158,7 @@ impl Api {
             None => return Ok(None),
             Some(RangeResult::Whole(reply)) => _ = add(&reply.kvs),
             Some(RangeResult::Large(range)) => {
-                let mut rows = Rows::with(&self.queue, range, std::mem::take(held));
+                let mut rows = Rows::new(&self.queue, range, std::mem::take(held));
                 while rows.next().await?.is_some_and(|kvs| add(&kvs)) {}
                 *held = rows.into_held();
             }

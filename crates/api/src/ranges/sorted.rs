@@ -129,7 +129,6 @@ impl Sorter {
             }
             encode_kvs(&[kv], &mut kvs);
         }
-        reader.held.received(kvs.len());
         Ok(Some(kvs))
     }
 

@@ -12,7 +12,7 @@ use cored_store::txn::Allowance;
 use cored_store::types::Revision;
 
 use super::{RequestQueue, Slot, State};
-use crate::shares::memory::Reservation;
+use crate::shares::memory::{KEPT_CHUNK_BYTES, Reservation};
 use crate::trace::{self, RequestTrace};
 
 /// The engine's reply, with the memory that was reserved for the response.
@@ -102,10 +102,15 @@ impl InFlight {
         Some(reply.map(|reply| (reply, held)))
     }
 
-    /// Takes the reply if it has arrived, and is neither an error nor the start of a large range.
+    /// Takes the reply if it has arrived, and is neither an error nor a range that may have to be sent
+    /// in parts.
     #[inline]
     pub(crate) fn take_success(&mut self) -> Option<(Reply, Reservation)> {
-        let is_whole = |reply: &Reply| !matches!(reply.body, ReplyBody::LargeRange(_));
+        let is_whole = |reply: &Reply| match &reply.body {
+            ReplyBody::LargeRange(_) => false,
+            ReplyBody::Range(rows) => rows.kvs.len() <= KEPT_CHUNK_BYTES,
+            _ => true,
+        };
         self.take_if(|reply| reply.as_ref().is_ok_and(is_whole))?.ok()
     }
 

@@ -27,9 +27,9 @@ use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 
 use crate::auth::authorize::Credential;
-use crate::ranges::large::Response;
+use crate::ranges::large::{KVS, Response};
 use crate::ranges::lazy_response::{
-    KVS, PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
+    PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
 };
 use crate::shares::memory::Reservation;
 use crate::status::{PIN_REVOKED, Status};

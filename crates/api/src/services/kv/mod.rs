@@ -17,7 +17,7 @@ use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
 use crate::auth::authorize::Credential;
 use crate::call::Call;
-use crate::ranges::large::{Response, Rows, range_response};
+use crate::ranges::large::{Response, Rows, needs_sorting, range_response};
 use crate::ranges::read_txn::is_pinned_read;
 use crate::ranges::reader::RangeSummary;
 use crate::request_queue::{InFlight, Replied};
@@ -191,9 +191,15 @@ impl Api {
         let status = match replied {
             Ok((Reply { revision, body: ReplyBody::LargeRange(range) }, held)) => {
                 drop(held);
-                let header = Some(self.queue.header(revision.0));
-                let rows = Rows::new(&self.queue, range, &call.memory).await?;
-                return rows.respond(|reply| range_response(header, reply)).await;
+                return self.large_response(call, revision, range).await;
+            }
+            Ok((Reply { revision, body: ReplyBody::Range(rows) }, held))
+                if rows.kvs.len() > call.memory.chunk_bytes_max()
+                    && let Some(range) =
+                        self.read_again(decode(message.clone())?, revision, &rows) =>
+            {
+                drop((rows, held));
+                return self.large_response(call, revision, range).await;
             }
             Ok((reply, held)) => return Ok(self.whole_response(reply, held)),
             Err(error) => self.write_error(error).await,
@@ -240,6 +246,34 @@ impl Api {
             other => unreachable!("{other:?} is not a response of the KV service"),
         };
         Response::whole(message, held)
+    }
+
+    async fn large_response(
+        &self,
+        call: &Call,
+        revision: Revision,
+        range: LargeRange,
+    ) -> Result<Response, Status> {
+        let header = Some(self.queue.header(revision.0));
+        // Slices need no quorum.
+        let held = call.memory.reserve_for(true, Rows::reservation_bytes(&range.request)).await;
+        Rows::new(&self.queue, range, held).respond(|reply| range_response(header, reply)).await
+    }
+
+    /// Pins a range that was read at the `current` revision, so that its rows can be dropped and read
+    /// again in parts. Returns `None` if they are sorted or compacted.
+    fn read_again(
+        &self,
+        request: pb::RangeRequest,
+        current: Revision,
+        reply: &RangeReply,
+    ) -> Option<LargeRange> {
+        if needs_sorting(&request) {
+            return None;
+        }
+        let revision = if request.revision > 0 { Revision(request.revision) } else { current };
+        let pin = self.settings.pins.pin(revision)?;
+        Some(LargeRange { request: Arc::new(request), pin, count: Some(reply.count) })
     }
 
     /// [`Api::start_kv`] and [`Api::finish_kv`], for a call that has a task anyway.
@@ -290,16 +324,13 @@ impl Api {
         let (reply, mut held) = self.queue.call_with_reservation(permit, range, held).await?;
         let header = Some(self.queue.header(reply.revision.0));
         let window = responses.window();
-        let revision =
-            if request.revision > 0 { Revision(request.revision) } else { reply.revision };
         let range = match reply.body {
             RangeResult::Large(range) => range,
-            // What does not fit in the window is dropped, and read again in parts.
-            RangeResult::Whole(reply)
-                if reply.kvs.len() > memory.chunk_bytes(window.bytes())
-                    && let Some(pin) = self.settings.pins.pin(revision) =>
+            RangeResult::Whole(rows)
+                if rows.kvs.len() > memory.chunk_bytes(window.bytes())
+                    && let Some(range) = self.read_again(request, reply.revision, &rows) =>
             {
-                LargeRange { request: Arc::new(request), pin, count: Some(reply.count) }
+                range
             }
             RangeResult::Whole(reply) => {
                 let response = stream_response(range_response(header, reply), 0);
@@ -309,13 +340,14 @@ impl Api {
                 return Ok(());
             }
         };
-        let mut rows = Rows::with(&self.queue, range, held);
+        let mut rows = Rows::new(&self.queue, range, held);
         let RangeSummary { count, more, .. } = rows.measure(false).await?;
-        rows.follow(&window);
+        window.allow_partial_rows();
+        rows.read_on_demand(&window);
         // How much of the current message has been sent.
         let mut offset = 0;
         while responses.ready().await
-            && let Some(mut bytes) = rows.next_chunk(true).await?
+            && let Some(mut bytes) = rows.next().await?
         {
             let rest_bytes = rows.unfinished_bytes();
             if offset == 0 {
@@ -347,7 +379,7 @@ impl Api {
         let reply = match response.body {
             RangeResult::Whole(reply) => reply,
             RangeResult::Large(range) => {
-                let mut rows = Rows::with(&self.queue, range, Reservation::default());
+                let mut rows = Rows::new(&self.queue, range, Reservation::default());
                 let RangeSummary { count, more, .. } = rows.measure(false).await?;
                 let mut kvs = BytesMut::new();
                 while let Some(chunk) = rows.next().await? {

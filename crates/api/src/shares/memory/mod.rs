@@ -36,7 +36,7 @@ pub const UNCHARGED_BYTES: usize = 4 << 10;
 const CHUNK_BYTES_MIN: usize = 16 << 10;
 
 /// A chunk up to this size may always wait for its client at the connection's expense.
-const KEPT_CHUNK_BYTES: usize = 3 * CHUNK_BYTES_MIN;
+pub(crate) const KEPT_CHUNK_BYTES: usize = 3 * CHUNK_BYTES_MIN;
 
 /// However much memory is unused, no more than this waits for one client outside the pool.
 const SPARE_BYTES_MAX: usize = 64 << 20;
@@ -194,6 +194,14 @@ impl Holder {
         account.spare().min(bytes_max.saturating_sub(account.held()))
     }
 
+    /// Whether a call takes its `bytes` from the connection's memory, instead of waiting for the
+    /// connection's other responses. A client may read those only after it has looked up a key.
+    fn overtakes(&self, bytes: usize) -> bool {
+        bytes <= ReadLimits::KEY.bytes
+            && self.account(Class::Response).held() >= ReadLimits::RANGE.bytes
+            && bytes <= self.account(Class::Connection).spare()
+    }
+
     /// Charges `bytes` without checking the share.
     fn charge(&self, class: Class, bytes: usize) -> Charge {
         let mut charge = self.account(class).charge();
@@ -256,6 +264,7 @@ impl Account {
             let class = if is_local { Class::Local } else { Class::Response };
             held.class = match holder.admit_now(class, bytes) {
                 Some(class) => class,
+                None if holder.overtakes(bytes) => Class::Connection,
                 None => Box::pin(holder.wait(class, bytes)).await,
             };
             held.resize(bytes);
