@@ -31,7 +31,7 @@ const CHECKPOINT_NUMBER: u64 = 1;
 /// The restored state counts as each lane's first entry. A member with empty logs is therefore
 /// missing entries and must fetch a checkpoint (R16), instead of applying the logs to an empty
 /// store.
-const CUT: Cut = Cut { index: 1, term: 1 };
+pub(super) const CUT: Cut = Cut { index: 1, term: 1 };
 
 /// The new member's initial state, except for its keys.
 #[derive(Debug)]
@@ -90,14 +90,15 @@ pub fn restore<E: From<Error>>(
         of_backup.cluster_token += &format!("\0{hash:016x}");
     }
     let members = crate::initial_cluster::members(&of_backup).map_err(Error::from)?;
-    restore_as(config, members, initial, fill)
+    restore_as(config, members, CUT, initial, fill)
 }
 
 /// Like [`restore`], but with the given membership and IDs instead of deriving them from the flags
-/// and the fingerprint.
+/// and the fingerprint. Lane 0 continues after the entry `last`, and all lanes after its term.
 pub(super) fn restore_as<E: From<Error>>(
     config: &Config,
     members: Members,
+    last: Cut,
     initial: InitialState,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, E>,
 ) -> Result<RestoredIds, E> {
@@ -110,7 +111,7 @@ pub(super) fn restore_as<E: From<Error>>(
         }
         .into());
     }
-    let done = write(&mut data_dir, &directory, initial, fill);
+    let done = write(&mut data_dir, &directory, last, initial, fill);
     if done.is_err() {
         // Ignore a failed cleanup, so that the original error is reported.
         let _ = fs::remove_dir_all(&directory);
@@ -122,6 +123,7 @@ pub(super) fn restore_as<E: From<Error>>(
 fn write<E: From<Error>>(
     data_dir: &mut DataDirectory,
     directory: &Path,
+    last: Cut,
     initial: InitialState,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, E>,
 ) -> Result<RestoredIds, E> {
@@ -137,10 +139,12 @@ fn write<E: From<Error>>(
     blocks.0.finish().map_err(io_error).map_err(&failed)?;
     let identity = data_dir.identity().clone();
     let InitialState { at, compacted, mut control, is_auth_enabled, .. } = initial;
-    let lanes = usize::from(identity.lanes);
-    // Record the restored state as epoch 1 (R6). A cluster that started empty can have first
+    let mut cuts = vec![Cut { term: last.term, ..CUT }; usize::from(identity.lanes)];
+    cuts[0] = last;
+    // Record the restored state as an epoch (R6). A cluster that started empty can have first
     // entries with the same index and term, and only its epoch records tell it apart.
-    let epoch = Epoch { number: CUT.term, resume: at.into(), barriers: vec![CUT.index; lanes] };
+    let barriers = cuts.iter().map(|cut| cut.index).collect();
+    let epoch = Epoch { number: last.term, resume: at.into(), barriers };
     let position = epoch.resume.next_control();
     redo::encode_control(&mut control, position, &Control::Epoch(epoch), Release::OLDEST);
     // The checkpoint has the formats of this release.
@@ -153,7 +157,7 @@ fn write<E: From<Error>>(
         at,
         others: position.others,
         compacted,
-        cuts: vec![CUT; lanes],
+        cuts,
         control: control.into(),
         contents,
     };

@@ -161,6 +161,14 @@ fn state(server: &Server) -> Vec<Value> {
     [&header[..], &[hash["hash"].clone(), leases["leases"].clone(), members, users]].concat()
 }
 
+/// The terms and indexes that clients may remember.
+fn counters(server: &Server) -> [u64; 4] {
+    let status = server.call("/v3/maintenance/status", &json!({})).1;
+    let own = ["raftTerm", "raftIndex", "raftAppliedIndex"].map(|name| &status[name]);
+    [&status["header"]["raft_term"], own[0], own[1], own[2]]
+        .map(|number| number.as_str().and_then(|text| text.parse().ok()).expect("a number"))
+}
+
 fn checksums(directory: &Path) -> String {
     let mut command = Command::new("sh");
     command.args(["-c", "find . -type f | sort | xargs cksum"]).current_dir(directory);
@@ -179,6 +187,7 @@ fn cored_replaces_etcd_in_place_and_the_logged_commands_roll_back() {
         let flag = wal_flag(&server.place, has_wal_dir);
         shell(Subject::Etcd, &server.place, script);
         let etcd_state = state(&server);
+        let etcd_counters = counters(&server);
 
         let other_ports = ServerSetup::new();
         let mut early =
@@ -190,6 +199,9 @@ fn cored_replaces_etcd_in_place_and_the_logged_commands_roll_back() {
         server.place.binary = Subject::Cored.binary();
         server.restart_with(|command| _ = command.args(&flag));
         assert_eq!(state(&server), etcd_state);
+        for (own, of_etcd) in counters(&server).into_iter().zip(etcd_counters) {
+            assert!(own > of_etcd, "{own} follows {of_etcd}");
+        }
         server.put("key", "of cored");
         let (_, log) = server.stop();
 

@@ -9,6 +9,7 @@
 //! This module never modifies the directory.
 
 use cored_config::Config;
+use cored_engine::lane::Cut;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::redo::Configuration;
@@ -21,6 +22,7 @@ use crate::Error;
 use crate::backup::etcd::{self, Snapshot};
 use crate::checkpoints;
 use crate::data_dir::{self, DB, IDENTITY, SNAP};
+use crate::restore::CUT;
 
 /// A locked etcd data directory. etcd cannot start on it while this value lives.
 pub(super) struct EtcdDirectory {
@@ -69,14 +71,14 @@ impl EtcdDirectory {
         &self.db
     }
 
-    /// Returns the membership of the converted cluster. `snapshot` must have been read from
-    /// [`EtcdDirectory::db`]. All IDs are etcd's, except the cluster ID of a restored multi-member
-    /// cluster. Fails with [`Error::Etcd`] if the database may be missing data.
+    /// Returns the membership of the converted cluster, and the entry after which its log continues.
+    /// `snapshot` must have been read from [`EtcdDirectory::db`]. All IDs are etcd's, except the cluster
+    /// ID of a restored cluster. Fails with [`Error::Etcd`] if the database may be missing data.
     pub(super) fn members(
         &self,
         snapshot: &Snapshot<'_>,
         config: &Config,
-    ) -> Result<Members, Error> {
+    ) -> Result<(Members, Cut), Error> {
         let corrupt = |error| rejected(config, format!("{DB}: {error}"));
         let applied = snapshot.consistent_index().map_err(corrupt)?;
         let log = wal::read(&self.segments, applied)
@@ -103,11 +105,14 @@ impl EtcdDirectory {
             }
         };
         members.sort_by_key(|member| member.id);
-        if members.len() > 1 {
+        // Within one cluster ID, clients expect that no term or index falls.
+        let mut last = Cut { index: log.last_index.max(CUT.index), term: log.term.max(CUT.term) };
+        if log.restored_members().is_some() {
+            last = CUT;
             cluster_id = restored_cluster_id(cluster_id, snapshot).map_err(corrupt)?;
         }
         let configuration = Configuration { members, ..Configuration::default() };
-        Ok(Members { cluster_id, own_id, directory_id: 0, configuration })
+        Ok((Members { cluster_id, own_id, directory_id: 0, configuration }, last))
     }
 }
 
@@ -137,7 +142,8 @@ fn check_applied(log: &wal::Log, applied: u64) -> Result<(), String> {
 
 /// Derives the cluster ID of a restored cluster from etcd's cluster ID and the snapshot's contents.
 /// etcdutl derives its ID from flags alone, so members restored from different snapshots, or with
-/// different options, would otherwise form one cluster with diverging data.
+/// different options, would otherwise form one cluster with diverging data. And with the flags of the
+/// original cluster, its clients would see the term fall.
 fn restored_cluster_id(of_etcd: u64, snapshot: &Snapshot<'_>) -> Result<u64, etcd::Error> {
     let mut hash = Sha256::new_with_prefix(of_etcd.to_be_bytes());
     hash.update(snapshot.backup.revision.0.to_be_bytes());

@@ -66,7 +66,7 @@ pub fn convert(config: &Config) -> Result<(), Error> {
 fn stage(config: &Config, etcd: &EtcdDirectory) -> Result<(), Error> {
     let corrupt = |error| rejected(config, format!("{DB}: {error}"));
     let snapshot = Snapshot::open(etcd.db()).map_err(corrupt)?;
-    let members = etcd.members(&snapshot, config)?;
+    let (members, last) = etcd.members(&snapshot, config)?;
     let member = config.member_dir();
     let backup = &snapshot.backup;
     tracing::info!(revision = backup.revision.0, "converting the etcd data directory");
@@ -74,7 +74,7 @@ fn stage(config: &Config, etcd: &EtcdDirectory) -> Result<(), Error> {
 
     let stage = StagedDirectory::new(config)?;
     let staged = &stage.config;
-    let restored = restore_as(staged, members, InitialState::of(backup, None), |blocks| {
+    let restored = restore_as(staged, members, last, InitialState::of(backup, None), |blocks| {
         let contents = by_key.build(blocks).map_err(Error::directory(&staged.data_dir))?;
         // etcd can still serve these keys, so do not replace it by a member that rejects all puts.
         let index_bytes = sizing::index_bytes(&contents);

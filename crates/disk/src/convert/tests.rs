@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
+use cored_engine::checkpoint_format::Manifest;
 use cored_store::types::Revision;
 use nix::fcntl::{FcntlArg, fcntl};
 
@@ -104,6 +105,10 @@ fn a_stopped_single_member_keeps_its_data_and_its_ids() {
             (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32)
         );
         assert!(opened.was_created_single());
+        let directory = fixture.config.member_dir().join(checkpoints::DIRECTORY);
+        let manifest = fs::read(checkpoints::manifest_file(&directory, 1)).expect("a file");
+        let last = Manifest::decode(&manifest).expect("valid").cuts[0];
+        assert!(last.term >= 2 && last.index >= 6, "etcd's log continues: {last:?}");
         let placeholder = fs::File::open(fixture.db()).expect("a file");
         assert!(placeholder.try_lock_shared().is_err(), "the lock is on the new file");
     }

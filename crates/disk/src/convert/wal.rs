@@ -36,6 +36,8 @@ pub(super) struct Log {
     pub cluster: u64,
     /// Index of the last entry or Raft snapshot.
     pub last_index: u64,
+    /// The latest Raft term.
+    pub term: u64,
     /// The first entry after the database's consistent index that may change data or membership.
     pub first_unapplied: Option<u64>,
     snapshot_index: u64,
@@ -182,7 +184,8 @@ impl Log {
                 }
                 self.last_index = self.last_index.max(self.snapshot_index);
             }
-            STATE | CRC => {}
+            STATE => self.term = self.term.max(HardState::decode(record.data).ok()?.term),
+            CRC => {}
             _ => return None,
         }
         Some(())
@@ -280,6 +283,13 @@ struct SnapshotMetadata {
     members: Option<ConfState>,
     #[prost(uint64, tag = "2")]
     index: u64,
+}
+
+/// `raftpb.HardState`
+#[derive(Message)]
+struct HardState {
+    #[prost(uint64, tag = "1")]
+    term: u64,
 }
 
 /// `raftpb.ConfState`

@@ -18,6 +18,10 @@ use cored_store::redo::{self, Configuration, Record};
 use super::Recovery;
 use crate::lane::RecoveredLane;
 
+/// The lost members may have held elections without this one. Clients such as Patroni remember the
+/// highest term of a cluster, and ignore a member with a lower one.
+const MISSED_TERMS_MAX: u64 = 1_000_000;
+
 /// The latest membership version that was logged, committed or not, or 0 if there is none.
 pub fn latest_version(recovery: &Recovery) -> u64 {
     recovery.memberships.iter().map(|members| members.version).max().unwrap_or(0)
@@ -27,7 +31,7 @@ pub fn latest_version(recovery: &Recovery) -> u64 {
 /// must list only this member. The caller must atomically replace the logs with the returned lanes.
 pub fn force_new_cluster(recovery: Recovery, configuration: &Configuration) -> Vec<RecoveredLane> {
     let Recovery { start, mut lanes, .. } = recovery;
-    let term = lanes.iter().map(RecoveredLane::term).max().unwrap_or(0) + 1;
+    let term = lanes.iter().map(RecoveredLane::term).max().unwrap_or(0) + MISSED_TERMS_MAX;
     let (last_usable_epoch, _) = start.committed.exposed;
     for lane in &mut lanes {
         lane.truncate_after(last_usable_epoch);
