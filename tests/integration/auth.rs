@@ -210,7 +210,7 @@ impl WatchStream {
 
 /// etcd checks permissions only when a watcher is created.
 #[test]
-fn a_watcher_gets_no_event_without_the_permission_and_is_never_canceled_for_that() {
+fn a_watcher_ends_only_with_its_permission_or_its_password() {
     let server = server_with_auth();
     let root = &*log_in(server.port(), "root", "root's").expect("logged in");
     add_role(server.port(), root, "more", Type::Read, "m/", "m0");
@@ -236,20 +236,45 @@ fn a_watcher_gets_no_event_without_the_permission_and_is_never_canceled_for_that
 
     assert_eq!(error_of(server.port(), root, "Auth/UserRevokeRole", &revoke), None);
     assert_eq!(error_of(server.port(), root, "KV/Put", &put("m/2")), None);
-    assert_eq!(stream.end(2), UNAVAILABLE);
-    let mut stream =
-        WatchStream::open(&server, &log_in(server.port(), "bob", "bob's").expect("logged in"));
+    let denial = stream.receive();
+    assert_eq!((denial.watch_id, denial.canceled), (more.watch_id, true));
+    assert_eq!((&*denial.cancel_reason, denial.events.len()), (DENIED_WATCH, 0));
     assert_eq!(stream.create("m/", "m0").cancel_reason, DENIED_WATCH);
 
-    // A new login is due immediately, even if the password is the same.
-    assert!(!stream.create("a/", "a0").canceled);
-    let change = pb::AuthUserChangePasswordRequest {
-        name: "bob".into(),
-        password: "bob's".into(),
-        ..Default::default()
+    let set_password = |password: &str| {
+        let (name, password) = ("bob".into(), password.into());
+        let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+        assert_eq!(error_of(server.port(), root, "Auth/UserChangePassword", &change), None);
     };
-    assert_eq!(error_of(server.port(), root, "Auth/UserChangePassword", &change), None);
+    set_password("bob's");
+    assert_eq!(error_of(server.port(), root, "KV/Put", &put("a/2")), None);
+    let event = stream.receive();
+    assert_eq!((event.watch_id, event.events.len()), (a.watch_id, 1));
+    set_password("another");
     assert_eq!(stream.end(1), UNAVAILABLE);
+}
+
+#[test]
+fn a_watch_stream_outlives_its_token() {
+    let server = server_with_auth();
+    let port = server.port();
+    let token = log_in(port, "ann", "ann's").expect("logged in");
+    let mut stream = WatchStream::open(&server, &token);
+    let first = stream.create("a/1", "");
+    // This invalidates all tokens.
+    let root = log_in(port, "root", "root's").expect("logged in");
+    assert_eq!(error_of(port, &root, "Auth/AuthDisable", &pb::AuthDisableRequest {}), None);
+    assert_eq!(error_of(port, "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
+    assert!(WatchStream::open(&server, &token).create("a/1", "").canceled);
+
+    assert_eq!(stream.create("w/", "w0").cancel_reason, DENIED_WATCH);
+    let second = stream.create("a/2", "");
+    let root = log_in(port, "root", "root's").expect("logged in");
+    for (key, watcher) in [("a/1", first), ("a/2", second)] {
+        assert_eq!(error_of(port, &root, "KV/Put", &put(key)), None);
+        let event = stream.receive();
+        assert_eq!((event.watch_id, event.events.len()), (watcher.watch_id, 1));
+    }
 }
 
 #[test]

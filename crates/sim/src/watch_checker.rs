@@ -87,9 +87,8 @@ impl WatchChecker {
         if response.events.last().map(modified).is_some_and(|latest| latest > header) {
             return Err(self.violation("an event above the header's revision"));
         }
-        if response.events.is_empty() {
-            self.mark_complete(header);
-        }
+        // Clients resume after the header's revision, also that of a response with events.
+        self.mark_complete(header);
         self.heard.extend(response.events.into_iter().map(|event| (event, compacted)));
         Ok(())
     }

@@ -182,7 +182,7 @@ impl RequestQueue {
             cluster_id: self.identity.cluster_id,
             member_id: self.identity.member_id,
             revision,
-            raft_term: self.view.borrow().term,
+            raft_term: self.view.borrow().term_at(revision),
             leader_id: self.view.borrow().leader_id,
         }
     }

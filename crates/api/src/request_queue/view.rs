@@ -16,8 +16,6 @@ use cored_store::tenants::Tenants;
 pub struct EngineView {
     /// Users and roles, or `None` until the engine [knows them](Engine::auth).
     pub auth: Option<Arc<Store>>,
-    /// The value of `now_ms` when they last changed.
-    pub auth_changed_ms: Option<u64>,
     pub tenants: Arc<Tenants>,
     /// Which lane owns which keys.
     pub map: Arc<RangeMap>,
@@ -28,6 +26,9 @@ pub struct EngineView {
     pub incarnation: u64,
     /// The Raft term of lane 0.
     pub term: u64,
+    /// The latest epoch that this core has applied, and the revision at which it began.
+    pub epoch: u64,
+    pub epoch_revision: i64,
     /// 0 if no leader is known.
     pub leader_id: u64,
     /// See [`Leader::is_behind`](cored_engine::order::Leader::is_behind).
@@ -58,14 +59,17 @@ impl EngineView {
         self.has_peers && !(self.has_outlived_quorum && has_no_users)
     }
 
+    /// The term for the header of a response that was read at `revision`, which is 0 if it has none.
+    /// Clients recognize a stale member by its term, so that rises with the data, not with an election.
+    pub(crate) fn term_at(&self, revision: i64) -> u64 {
+        let is_earlier = (1..self.epoch_revision).contains(&revision);
+        self.epoch - u64::from(is_earlier && self.epoch > 1)
+    }
+
     /// Updates the fields that come from the engine itself.
     pub fn copy_from(&mut self, engine: &Engine) {
         match (&mut self.auth, engine.auth()) {
             (Some(own), Some(current)) if Arc::ptr_eq(own, current) => {}
-            (Some(own), Some(current)) => {
-                own.clone_from(current);
-                self.auth_changed_ms = Some(self.now_ms);
-            }
             (own, current) => *own = current.cloned(),
         }
         share(&mut self.tenants, engine.tenants());
@@ -79,6 +83,8 @@ impl EngineView {
             self.incarnation = engine.membership().incarnation_at(self.directory_id);
         }
         self.term = engine.term();
+        self.epoch = engine.control().epoch.number;
+        self.epoch_revision = engine.control().epoch.resume.revision.0;
         self.leader_id = engine.leader_id();
         self.is_behind = engine.order().leader().is_behind();
         self.follows = engine.is_standby();

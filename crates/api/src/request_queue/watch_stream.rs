@@ -54,12 +54,6 @@ impl WatchStream {
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 
-    /// Has the hub end the stream, so that its client logs in again and resumes.
-    pub fn require_login(&self) {
-        self.sent_in.set(Some(self.queue.watch_batch.get()));
-        self.queue.push(|inbox| inbox.watch.push((self.id, WatchInput::LoginOutdated)));
-    }
-
     pub fn send(&self, request: pb::WatchRequest) {
         self.sent_in.set(Some(self.queue.watch_batch.get()));
         let input = (self.id, WatchInput::Request(request));

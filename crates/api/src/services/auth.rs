@@ -1,6 +1,7 @@
 //! The Auth service: authentication, users and roles. The rules for changing them are in
 //! [`cored_store::auth`].
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -166,9 +167,35 @@ impl Api {
         let password = if password.is_empty() {
             BASE64_STANDARD.decode(hashed_password).ok().map(|hash| Hash(hash.into()))
         } else {
-            Some(self.hash_password(call, password).await?)
+            Some(self.rehash_password(call, &name, password).await?)
         };
         self.change_auth(call, Command::UserChangePassword { name, password }).await
+    }
+
+    /// Returns the user's current hash if it is as good as a new one. Another salt would end the user's
+    /// watches, and configuration tools set the same password again and again.
+    async fn rehash_password(
+        &self,
+        call: &Call,
+        name: &str,
+        password: String,
+    ) -> Result<Hash, Status> {
+        /// Where a bcrypt hash has its cost.
+        const COST: Range<usize> = 4..6;
+        let new = self.hash_password(call, password.clone()).await?;
+        let old = self.queue.auth()?.user(name).map(|user| user.record().password.clone());
+        let caller = call.who.user().map_or("", |user| user);
+        if let Some(old) = old
+            && old.get(COST) == new.0.get(COST)
+            && self
+                .settings
+                .passwords
+                .matches(caller, call.client, password.into(), old.clone())
+                .await?
+        {
+            return Ok(Hash(old));
+        }
+        Ok(new)
     }
 
     async fn hash_password(&self, call: &Call, password: String) -> Result<Hash, Status> {

@@ -5,12 +5,14 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Principal};
 use pb::watch_request::RequestUnion;
 
+use crate::auth::authorize::Credential;
 use crate::handover::{Handover, MovedWatch};
 use crate::request_queue::WatchStream;
 use crate::status::Status;
@@ -31,6 +33,7 @@ impl Api {
             stream,
             requests,
             responses,
+            login: None,
             accepts_requests: true,
             unread_bytes: 0,
             has_unread_part: false,
@@ -49,23 +52,6 @@ impl Api {
         })
         .await
     }
-
-    /// Checks that the caller may watch the requested keys, and returns the user.
-    fn permit_watch(
-        &self,
-        caller: &Caller,
-        create: &pb::WatchCreateRequest,
-    ) -> Result<Option<Principal>, Status> {
-        let who = self.identify(caller);
-        // An empty key means the smallest key.
-        let key = if create.key.is_empty() { b"\0" } else { &create.key[..] };
-        let permitted = self
-            .permit(&who, |auth, by| auth.check(by, Access::Read, key, &create.range_end))
-            .map(drop);
-        self.audit_keys("Watch", caller, &who, key, &create.range_end, &permitted);
-        permitted?;
-        Ok(who.principal()?.cloned())
-    }
 }
 
 struct Relay<'a> {
@@ -74,6 +60,8 @@ struct Relay<'a> {
     stream: WatchStream,
     requests: &'a mut Requests,
     responses: &'a Responses,
+    /// The user of the last watcher.
+    login: Option<Principal>,
     /// False once the client has half-closed the stream. Existing watches continue.
     accepts_requests: bool,
     /// The memory of the responses that were passed to the transport, and not reported as sent yet.
@@ -92,8 +80,6 @@ struct Relay<'a> {
 /// A stream with more watchers does not move, because one turn would have to suspend them all.
 const MOVED_WATCHERS_MAX: usize = 4096;
 
-const OUTDATED_LOGIN: &[Status] = &[Status::INVALID_AUTH_TOKEN, Status::AUTH_OLD_REVISION];
-
 /// Maximum requests forwarded per poll, before yielding so that responses can be sent.
 const REQUESTS_MAX: usize = 64;
 
@@ -109,6 +95,7 @@ impl Relay<'_> {
         });
         let Some(MovedWatch { state, responses }) = handover.watch.take() else { return };
         self.watchers.set(state.watchers());
+        self.login.clone_from(&state.principal);
         self.unread_bytes = self.responses.queued_bytes();
         self.stream.resume(state, responses, self.unread_bytes);
     }
@@ -166,19 +153,13 @@ impl Relay<'_> {
 
     /// Forwards a request to the hub. Rejections also go through the hub, to keep responses in
     /// order.
-    fn forward(&self, request: pb::WatchRequest) {
+    fn forward(&mut self, request: pb::WatchRequest) {
         // As in etcd, a negative revision is rejected before permissions are checked.
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union
             && create.start_revision >= 0
+            && let Err(status) = self.permit(create)
         {
-            match self.api.permit_watch(self.caller, create) {
-                Ok(Some(principal)) => self.stream.identify(principal),
-                Ok(None) => {}
-                Err(status) if self.may_login_help(&status, create) => {
-                    return self.stream.require_login();
-                }
-                Err(status) => return self.stream.reject(status.to_go_string()),
-            }
+            return self.stream.reject(status.to_go_string());
         }
         match request.request_union {
             Some(RequestUnion::CreateRequest(_)) => self.watchers.update(|count| count + 1),
@@ -190,17 +171,36 @@ impl Relay<'_> {
         self.stream.send(request);
     }
 
-    /// Whether a rejection is probably due only to the age of the stream's token. Clients take it as
-    /// final, but one that cannot get a better token must not be told to retry forever.
-    fn may_login_help(&self, status: &Status, create: &pb::WatchCreateRequest) -> bool {
-        let view = self.api.queue.view();
-        let timeout_ms = self.api.settings.timeouts().request_ms;
-        // A client logs in and resumes right after one change, often just before the next.
-        let are_users_changing =
-            view.auth_changed_ms.is_some_and(|at| view.now_ms < at + timeout_ms);
-        let has_served_before = self.watchers.get() > 0;
-        OUTDATED_LOGIN.contains(status)
-            && (has_served_before || create.start_revision > 0 && are_users_changing)
+    /// Checks that the caller may watch the requested keys, and tells the hub the user.
+    fn permit(&mut self, create: &pb::WatchCreateRequest) -> Result<(), Status> {
+        let who = self.identify()?;
+        // An empty key means the smallest key.
+        let key = if create.key.is_empty() { b"\0" } else { &create.key[..] };
+        let permitted = self
+            .api
+            .permit(&who, |auth, by| auth.check(by, Access::Read, key, &create.range_end))
+            .map(drop);
+        self.api.audit_keys("Watch", self.caller, &who, key, &create.range_end, &permitted);
+        permitted?;
+        if let Credential::User(principal) = who {
+            self.stream.identify(principal.clone());
+            self.login = Some(principal);
+        }
+        Ok(())
+    }
+
+    /// A client cannot replace the token of a stream, so the stream's user stays logged in when the
+    /// token expires, and when other users change.
+    fn identify(&self) -> Result<Credential, Status> {
+        let auth = self.api.queue.auth()?;
+        let user = match (self.api.identify(self.caller), &self.login) {
+            (Credential::User(principal), _) => principal.user,
+            (Credential::Invalid, Some(login)) if auth.is_logged_in(Some(login)) => {
+                Arc::clone(&login.user)
+            }
+            (other, _) => return Ok(other),
+        };
+        Ok(Credential::User(Principal { user, revision: auth.revision() }))
     }
 
     /// Forwards the hub's responses while the queue has room. Ready only when the stream closes.

@@ -120,7 +120,7 @@ impl World {
     fn make(settings: Settings, backups: Option<Rc<dyn BackupProvider>>) -> World {
         let queue = RequestQueue::new(IDENTITY);
         queue.publish(|view| {
-            view.term = TERM;
+            view.epoch = TERM;
             view.auth = Some(Arc::default());
         });
         queue.open();

@@ -199,6 +199,13 @@ fn every_method_rejects_malformed_requests() {
 }
 
 #[test]
+fn a_header_has_a_new_term_only_with_the_data_of_that_term() {
+    let world = World::new();
+    world.queue.publish(|view| (view.term, view.epoch, view.epoch_revision) = (9, 7, 100));
+    assert_eq!([0, 99, 100].map(|revision| world.queue.header(revision).raft_term), [7, 6, 7]);
+}
+
+#[test]
 fn a_single_member_is_listed() {
     let mut world = World::new();
     let path = "etcdserverpb.Cluster/MemberList";

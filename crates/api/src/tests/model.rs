@@ -343,7 +343,7 @@ impl Model {
     pub(super) fn watch(&mut self, stream: StreamId, input: WatchInput) {
         use pb::watch_request::RequestUnion;
         match input {
-            WatchInput::Open(_) | WatchInput::Identified(_) | WatchInput::LoginOutdated => {}
+            WatchInput::Open(_) | WatchInput::Identified(_) | WatchInput::Denied(_) => {}
             WatchInput::Rejected(reason) => {
                 let (watch_id, created, canceled, cancel_reason) = (-1, true, true, reason);
                 let response = pb::WatchResponse {

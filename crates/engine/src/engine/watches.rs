@@ -93,6 +93,7 @@ impl Watches {
             let meters = core.order.usage().meters.of(user.as_bytes());
             self.hub.set_quota(stream, WatcherQuota { user: user.clone(), max, meters });
         }
+        self.set_leader(core);
         let now = hub_now(core, core.revision());
         let mut actions = Vec::new();
         self.hub.input(stream, input, &core.control.auth, now, &mut actions);
@@ -120,6 +121,10 @@ impl Watches {
         self.run_actions(core, reads, actions, fx);
     }
 
+    fn set_leader(&mut self, core: &Core) {
+        self.hub.set_leader(core.order.leader().id().unwrap_or(0), core.control.epoch.number);
+    }
+
     /// Starts serving clients and processes the deferred stream inputs. Idempotent.
     pub(super) fn open(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
         if core.is_open() {
@@ -137,7 +142,7 @@ impl Watches {
         if !core.is_open() {
             return;
         }
-        self.hub.set_leader(core.order.leader().id().unwrap_or(0), core.term());
+        self.set_leader(core);
         let now = hub_now(core, core.turn_watermark());
         let mut actions = Vec::new();
         self.hub.check_denied(&core.control.auth, &mut actions);

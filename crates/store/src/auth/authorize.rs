@@ -120,14 +120,15 @@ impl Store {
         }
     }
 
-    /// Whether `who` is a user whose token is still valid.
+    /// Whether `who` still exists and has the same password. Unlike a token, the login of a watch stream
+    /// lasts that long.
     pub fn is_logged_in(&self, who: Option<&Principal>) -> bool {
-        who.is_some_and(|who| self.is_token_valid(&who.user, who.revision))
+        who.is_some_and(|who| self.user(&who.user).is_some_and(|user| user.since <= who.revision))
     }
 
     /// Whether `who` may watch `range` with its current permissions. A watch stream outlives
-    /// changes to users and roles, so `who` may be from an earlier auth revision, as long as its
-    /// token is still valid.
+    /// changes to users and roles, so `who` may be from an earlier auth revision, as long as it
+    /// [is logged in](Store::is_logged_in).
     pub fn may_watch(&self, who: Option<&Principal>, range: &KeyRange) -> bool {
         if !self.enabled {
             return true;

@@ -325,6 +325,8 @@ fn a_watch_continues_until_its_permission_is_revoked() {
     assert!(may_watch(&store, &None, "\0", "\0"));
     let enable = store.change(&Command::Enable).expect("accepted").expect("a change");
     assert!(!store.is_access_revoked_by(&disable) && store.is_access_revoked_by(&enable));
+    store.apply(&enable);
+    assert!(may_watch(&store, &root, "\0", "\0"), "its password is the same");
 }
 
 fn op(request: Request) -> Vec<pb::RequestOp> {

@@ -53,7 +53,7 @@ pub struct WatcherId {
 /// transient reason, and reports any other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StreamError {
-    /// The stream's login is no longer valid, or its user may not read a watcher's next event.
+    /// The stream's login is no longer valid, or its user may not read the rest of a message.
     AccessChanged,
     /// A watcher needs a value that is corrupt on this member.
     Corrupt,
@@ -81,8 +81,9 @@ pub enum WatchInput {
     Request(pb::WatchRequest),
     /// A create request was rejected with this etcd error text.
     Rejected(String),
-    /// A create request needs a new login, so the stream must fail.
-    LoginOutdated,
+    /// From the hub to itself: the watcher with this ID was removed for lack of a permission, while its
+    /// client could not be told.
+    Denied(i64),
     Sent {
         /// The [memory](MessageRun::memory_bytes) of the responses that have been sent.
         bytes: usize,

@@ -15,14 +15,15 @@ const FRAGMENT: [u8; 2] = [7 << 3, 1];
 /// A pre-encoded header field, reused for many responses.
 #[derive(Clone, Debug)]
 pub(super) struct EncodedHeader {
+    header: pb::ResponseHeader,
     bytes: Vec<u8>,
 }
 
 impl EncodedHeader {
-    pub(super) fn new(header: &pb::ResponseHeader) -> EncodedHeader {
+    pub(super) fn new(header: pb::ResponseHeader) -> EncodedHeader {
         let mut bytes = vec![HEADER_TAG];
         header.encode_length_delimited(&mut bytes).expect("a Vec grows as needed");
-        EncodedHeader { bytes }
+        EncodedHeader { header, bytes }
     }
 
     /// Encodes a response without events. `response` must have no header.
@@ -60,7 +61,8 @@ impl EncodedHeader {
     }
 
     /// Encodes `events` as responses of about `bytes_wanted` bytes that each hold whole revisions,
-    /// and passes them to `send`. With `previous`, the events include `prev_kv`.
+    /// and passes them to `send`. With `previous`, the events include `prev_kv`. Only the last response
+    /// has this header's revision. The others have that of their last event.
     ///
     /// A response of `fragment_bytes` or more is split into fragments of at least one event each.
     /// The watch ID is inserted later (see `MessageRun`), so `id` is only used to compute sizes.
@@ -78,7 +80,9 @@ impl EncodedHeader {
         for (index, event) in events.iter().enumerate() {
             let starts_revision = index > first && events[index - 1].revision != event.revision;
             if starts_revision && len >= bytes_wanted {
-                self.fragments(id, &events[first..index], previous, fragment_bytes, send);
+                let revision = events[index - 1].revision.0;
+                let earlier = EncodedHeader::new(pb::ResponseHeader { revision, ..self.header });
+                earlier.fragments(id, &events[first..index], previous, fragment_bytes, send);
                 first = index;
                 len = 0;
             }

@@ -344,8 +344,8 @@ impl Core {
         self.control.version.release
     }
 
-    /// The Raft term of this core's first lane, for response headers. A core without lanes uses the
-    /// term that lane 0 has published.
+    /// The Raft term of this core's first lane. A core without lanes uses the term that lane 0 has
+    /// published.
     pub(super) fn term(&self) -> u64 {
         match self.lanes.first() {
             Some(state) => state.group.term(),

@@ -212,7 +212,7 @@ fn revoking_a_lease_requires_write_permission_for_all_its_keys() {
 }
 
 #[test]
-fn a_stream_fails_before_an_event_that_its_user_may_no_longer_read() {
+fn a_watcher_is_canceled_before_an_event_that_its_user_may_no_longer_read() {
     let mut node = node_with_auth();
     let revision = node.engines[1].control().auth.revision();
     let watch = |key: &str| {
@@ -238,23 +238,23 @@ fn a_stream_fails_before_an_event_that_its_user_may_no_longer_read() {
     let revoked = Command::UserRevokeRole { user: "ann".into(), role: "r".into() };
     node.change_users(0, ROOT, revoked).expect("revoked");
     node.settle();
-    assert_eq!(node.failed_streams, [], "the role may be granted again");
+    assert_eq!(node.watch, [], "the role may be granted again");
     node.put(0, "x", "1");
     node.settle();
     let received = node.watch.iter().map(|(stream, it)| (*stream, it.canceled, it.events.len()));
-    assert_eq!(received.collect::<Vec<_>>(), [(ann, false, 0), (root, false, 1)]);
-    assert_eq!(node.failed_streams, [(ann, StreamError::AccessChanged)]);
+    assert_eq!(received.collect::<Vec<_>>(), [(ann, true, 0), (root, false, 1)]);
     // These watchers were authorized before the change but arrive after it, whatever their token says.
     for revision in [revision, node.engines[1].control().auth.revision()] {
         node.watch.clear();
-        node.failed_streams.clear();
         let identified = WatchInput::Identified(Principal { user: "ann".into(), revision });
-        let inputs = [WatchInput::Open(Connection::new(1, 1, None)), identified, watch("x")];
-        node.turn(1, inputs.map(|input| Input::Watch(ann, input)).into());
+        node.turn(1, [identified, watch("x")].map(|input| Input::Watch(ann, input)).into());
         node.settle();
-        assert!(node.watch.is_empty());
-        assert_eq!(node.failed_streams, [(ann, StreamError::AccessChanged)]);
+        assert!(matches!(&node.watch[..], [(_, it)] if it.created && it.canceled));
     }
+    assert_eq!(node.failed_streams, []);
+    let unknown = WatchInput::Identified(Principal { user: "eve".into(), revision });
+    node.turn(1, [unknown, watch("x")].map(|input| Input::Watch(ann, input)).into());
+    assert_eq!(node.failed_streams, [(ann, StreamError::AccessChanged)]);
 }
 
 #[test]

@@ -152,7 +152,7 @@ impl Hub {
         stream.has_large_reads = bytes >= room.min(self.config.history_bytes) / SHARING_MAX;
         events.retain(|event| event.revision < end);
         let through = end.prev();
-        self.send_events(index, &events, through.max(self.watermark), out);
+        self.send_events(index, &events, through, out);
         self.share_history(index, &events, from..=through, out);
     }
 
@@ -188,7 +188,7 @@ impl Hub {
                 break;
             };
             self.read_budget.spend(events);
-            self.send_events(companion, events, through.max(self.watermark), out);
+            self.send_events(companion, events, through, out);
             index = companion;
         }
         for index in served {

@@ -2,7 +2,8 @@
 //!
 //! The hub sends each watcher every event exactly once, in revision order and in whole revisions,
 //! and never anything above the watermark. A slow client does not delay others: its watchers catch
-//! up from the history later (R11).
+//! up from the history later (R11). The header of a response with events has the revision through
+//! which its watcher now has all events, because clients resume from there.
 //!
 //! A watcher makes bounded [history reads](Action::History) until it is near the watermark, and
 //! then [registers](Action::Register) with the shards and becomes *live*: the shards send it each
@@ -50,6 +51,7 @@ const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted"
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const TOO_MANY: &str = "etcdserver: too many requests";
 const EXHAUSTED: &str = "rpc error: code = ResourceExhausted desc = ";
+const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -238,7 +240,7 @@ impl Hub {
             WatchInput::Identified(_)
                 | WatchInput::Request(_)
                 | WatchInput::Rejected(_)
-                | WatchInput::LoginOutdated
+                | WatchInput::Denied(_)
                 | WatchInput::Suspend
         );
         if is_request
@@ -267,7 +269,7 @@ impl Hub {
                 }
                 self.schedule(id, out);
             }
-            WatchInput::LoginOutdated => self.fail(id, StreamError::AccessChanged, out),
+            WatchInput::Denied(watch_id) => self.send_denial(id, watch_id, out),
             WatchInput::Suspend => self.suspending.push(id),
             WatchInput::Resume { state, unread_bytes } => {
                 self.resume(id, *state, unread_bytes, auth, now, out);
@@ -383,8 +385,11 @@ impl Hub {
         } else if range.is_empty() {
             Some(EMPTY_RANGE)
         } else if !auth.may_watch(stream.principal.as_ref(), &range) {
-            // It was admitted with other users and roles, so its client must ask again.
-            return self.fail(stream_id, StreamError::AccessChanged, out);
+            // It was admitted with other users and roles.
+            if !auth.is_logged_in(stream.principal.as_ref()) {
+                return self.fail(stream_id, StreamError::AccessChanged, out);
+            }
+            Some(DENIED)
         } else if request.watch_id != 0 && stream.watchers.contains_key(&request.watch_id) {
             Some(DUPLICATE_ID)
         } else if !stream.outflow.admits_watcher(&range) {
@@ -498,14 +503,13 @@ impl Hub {
 
     fn header(&self, revision: Revision) -> EncodedHeader {
         let HubConfig { cluster_id, member_id, .. } = self.config;
-        let header = pb::ResponseHeader {
+        EncodedHeader::new(pb::ResponseHeader {
             cluster_id,
             member_id,
             revision: revision.0,
             raft_term: self.term,
             leader_id: self.leader_id,
-        };
-        EncodedHeader::new(&header)
+        })
     }
 
     fn watcher_id(&self, number: u64) -> WatcherId {

@@ -11,7 +11,7 @@ use crate::auth::{self, Principal};
 use crate::tenants::WatcherSlot;
 use crate::types::{KeyRange, Revision};
 use crate::watch::watcher::{Phase, WatchOptions, Watcher};
-use crate::watch::{StreamError, StreamId, WatchInput};
+use crate::watch::{StreamId, WatchInput};
 
 /// Soft limit on the watchers that one call to `Hub::suspend` handles. It stops after the stream
 /// that reaches the limit.
@@ -117,13 +117,6 @@ impl Hub {
         self.note_compaction(now.compacted);
         let Some(stream) = self.streams.get_mut(&id) else { return };
         assert!(stream.watchers.is_empty(), "a stream is resumed before its first request");
-        // Permissions may have been revoked while the stream was in no hub.
-        let is_permitted = |watcher: &SuspendedWatcher| {
-            watcher.is_canceled || auth.may_watch(state.principal.as_ref(), &watcher.range)
-        };
-        if !state.watchers.iter().all(is_permitted) {
-            return self.fail(id, StreamError::AccessChanged, out);
-        }
         stream.outflow.add(unread_bytes);
         stream.principal = state.principal;
         stream.next_id = state.next_id;
@@ -136,6 +129,8 @@ impl Hub {
         for watcher in state.watchers {
             self.resume_watcher(id, watcher, out);
         }
+        // Permissions may have been revoked while the stream was in no hub.
+        self.check_stream(id, auth, out);
     }
 
     fn resume_watcher(

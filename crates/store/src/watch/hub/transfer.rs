@@ -123,7 +123,7 @@ impl Hub {
     pub(super) fn begin_transfer(&mut self, index: usize) {
         probe("a revision is sent in parts");
         let watcher = self.watchers.get(index);
-        let header = self.header(watcher.next.max(self.watermark));
+        let header = self.header(watcher.next);
         let stream = self.streams.get_mut(&watcher.stream).expect("a watcher's stream is open");
         stream.transfer = Some(Transfer {
             index,

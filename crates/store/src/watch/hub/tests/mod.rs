@@ -323,7 +323,7 @@ fn a_watcher_catches_up_in_chunks_then_registers_and_goes_live() {
     assert_eq!(from, Revision(3));
     harness.call(|hub, _, out| hub.history(read, vec![put("a", 3, "")], (Revision(7), 0), out));
     let response = harness.response();
-    assert_eq!((response.header, revisions(&response)), (header(10), vec![3]));
+    assert_eq!((response.header, revisions(&response)), (header(6), vec![3]));
     let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(7), "the first chunk was incomplete");
     harness.call(|hub, _, out| hub.history(read, vec![put("a", 8, "")], (Revision(11), 0), out));
@@ -341,6 +341,19 @@ fn a_watcher_catches_up_in_chunks_then_registers_and_goes_live() {
     harness.advance(14);
     assert_eq!(revisions(&harness.response()), [13, 14]);
     harness.assert_idle();
+}
+
+/// APISIX and Cilium resume after the header's revision, and APISIX takes a repeated one for a restart.
+#[test]
+fn a_header_has_the_revision_through_which_its_watcher_has_all_events() {
+    let mut harness = Harness::at(20);
+    harness.create(pb::WatchCreateRequest { start_revision: 2, ..on("a") });
+    harness.response();
+    let (watcher, _) = harness.expect_history();
+    let value = "v".repeat(600_000);
+    let events = [2, 4, 6].map(|revision| put("a", revision, &value)).to_vec();
+    harness.call(|hub, _, out| hub.history(watcher, events, (Revision(10), 0), out));
+    assert_eq!([(); 2].map(|()| harness.response().header.expect("set").revision), [4, 9]);
 }
 
 #[test]

@@ -1,8 +1,11 @@
 //! Revisions that are sent in parts.
 
+use cored_proto::authpb::{Permission, Role, User};
 use cored_random::Random;
 
 use super::*;
+use crate::auth::{self, Principal};
+use crate::redo::Auth;
 
 /// A watcher of revision 5, which has `events`.
 struct Transferred {
@@ -119,6 +122,32 @@ fn requests_get_their_responses_after_the_last_part() {
     while watcher.receive(1000) > 0 {}
     let summary = |it: &pb::WatchResponse| (it.events.len(), it.watch_id);
     assert!(watcher.responses.iter().map(summary).eq([(4, 300), (0, 300), (0, NO_WATCH_ID)]));
+}
+
+#[test]
+fn a_lost_permission_interrupts_only_a_message_of_its_own_watcher() {
+    for readable in ["a", "b"] {
+        let mut watcher = Transferred::new(on("a"), events(&[5000; 4], false), 2);
+        watcher.harness.create(pb::WatchCreateRequest { watch_id: 7, ..on("b") });
+        let ann = Principal { user: "ann".into(), revision: 2 };
+        watcher.harness.input(WatchInput::Identified(ann));
+        assert!(watcher.receive(1000) > 0);
+        let key_permission = vec![Permission { key: readable.into(), ..Default::default() }];
+        let roles = vec![("r".into(), Some(Role { name: "r".into(), key_permission }))];
+        let user = User { name: "ann".into(), roles: vec!["r".into()], ..Default::default() };
+        let users = vec![("ann".into(), Some(user))];
+        let mut auth = auth::Store::default();
+        auth.apply(&Auth { enabled: true, revision: 2, users, roles });
+        watcher.harness.call(|hub, _, out| hub.check_access(&auth, out));
+        while watcher.receive(1000) > 0 {}
+        let summary = |it: &pb::WatchResponse| (it.watch_id, it.events.len(), it.canceled);
+        let later = Vec::from_iter(watcher.responses[1..].iter().map(summary));
+        if readable == "a" {
+            assert_eq!((later, watcher.failure), (vec![(300, 4, false), (7, 0, true)], None));
+        } else {
+            assert_eq!((later, watcher.failure), (vec![], Some(StreamError::AccessChanged)));
+        }
+    }
 }
 
 #[test]
