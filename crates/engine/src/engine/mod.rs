@@ -315,7 +315,7 @@ impl Engine {
         self.core.role()
     }
 
-    /// The Raft term of this core's first lane, for response headers.
+    /// The Raft term of this core's first lane.
     pub fn term(&self) -> u64 {
         self.core.term()
     }
@@ -592,8 +592,9 @@ impl Engine {
             ..CoreStats::default()
         };
         if let Some(coordinator) = &self.coordinator {
-            stats.bytes = EMPTY_BYTES + coordinator.checkpoint.garbage_bytes() as usize;
-            stats.bytes_in_use = EMPTY_BYTES as i64;
+            let bytes = EMPTY_BYTES + self.core.control.leases.len() * reports::LEASE_MEMORY_BYTES;
+            stats.bytes = bytes + coordinator.checkpoint.garbage_bytes() as usize;
+            stats.bytes_in_use = bytes as i64;
             stats.shards = self.core.control.map.lanes().len();
             stats.leases_expired = coordinator.leases.ends.expired;
             stats.is_disk_full = coordinator.own.space.is_disk_full;

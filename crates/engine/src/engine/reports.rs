@@ -22,7 +22,7 @@ const REPORTED_US_MIN: u64 = 20_000;
 
 /// The bytes charged to the quota per lease, roughly the memory for its timers. Without this
 /// charge, clients could create unlimited leases.
-const LEASE_MEMORY_BYTES: usize = 256;
+pub const LEASE_MEMORY_BYTES: usize = 256;
 
 /// What this core has accumulated since it last reported its load and its bytes in use.
 #[derive(Default)]
