@@ -385,6 +385,32 @@ fn the_survivor_of_a_cluster_without_users_can_be_backed_up() {
     assert_eq!(cluster.call(0, "/v3/maintenance/status", &json!({})).0, 200);
 }
 
+/// Silent peers may have enabled authentication.
+#[test]
+fn the_survivor_of_silent_peers_names_a_command_that_gives_a_backup() {
+    let mut cluster = Cluster::start_with_default_timeouts();
+    Http::connect(cluster.ports()[0]).put("k", "v").expect("a response").expect("a put");
+    cluster.wait_equal();
+    cluster.members[1..].iter().for_each(|member| member.process.signal(libc::SIGSTOP));
+    let file = cluster.members[0].place.directory.path().join("backup");
+    let save = |port| {
+        let mut save = common::ctl::command(&[port], &["snapshot", "save"]);
+        common::ctl::output(save.arg(&file))
+    };
+    let advice = "`cored --force-new-cluster --data-dir COPY";
+    let port = cluster.ports()[0];
+    wait_until("it gives advice", || save(port).is_err_and(|error| error.contains(advice)));
+
+    cluster.members[0].process.kill();
+    let copy = ServerSetup::new();
+    let mut cp = std::process::Command::new("cp");
+    cp.arg("-aT").arg(cluster.members[0].place.data()).arg(copy.data());
+    assert!(cp.status().expect("cp runs").success());
+    let alone = Server::start_in(copy, |command| _ = command.arg("--force-new-cluster"));
+    wait_until("it has the data", || alone.http().get("k").is_ok_and(|it| it.is_some()));
+    save(alone.port()).expect("a backup");
+}
+
 /// A permit is outdated by any change, even one that does not concern its caller.
 #[test]
 fn concurrent_changes_to_users_do_not_fail_an_administrator() {

@@ -46,6 +46,15 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 const TOO_MANY_STRANGERS: Status =
     Status::fixed(Code::ResourceExhausted, "too many open calls without valid credentials");
 
+/// Unlike `Unavailable`, this code keeps etcdctl from retrying indefinitely.
+const NO_QUORUM_FOR_BACKUP: Status = Status::fixed(
+    Code::FailedPrecondition,
+    "no leader confirms that this caller may take a backup. If the other members do not return, \
+     stop this one, copy its data directory, run `cored --force-new-cluster --data-dir COPY \
+     --listen-client-urls http://127.0.0.1:12379 --advertise-client-urls http://127.0.0.1:12379`, \
+     and then `coredctl --endpoints 127.0.0.1:12379 --command-timeout 1h snapshot save FILE`",
+);
+
 fn admit_stranger(call: &Call) -> Result<(), Status> {
     let is_stream = call.method.kind() != Kind::Unary;
     let has_room = call.memory.share().is_none_or(|it| it.admit_stranger(is_stream));
@@ -171,6 +180,9 @@ impl Api {
             Access::Anyone => Ok(self.queue.auth().ok().map(|auth| auth.permit())),
             Access::Checked => Ok(Some(self.queue.auth()?.permit())),
             Access::User => Box::pin(self.authorize_user(call, who)).await.map(Some),
+            Access::Root if call.method == Method::Snapshot => {
+                Box::pin(self.authorize_backup(call, who)).await.map(Some)
+            }
             Access::Root => Box::pin(self.authorize_root(call, who)).await.map(Some),
             Access::Diagnosis => Box::pin(self.authorize_diagnosis(call, who)).await.map(Some),
         }
@@ -200,6 +212,23 @@ impl Api {
             return Err(denied);
         }
         self.confirm_root(caller, self.permit_latest(who, Store::check_admin).await?).await
+    }
+
+    /// Like [`Api::authorize_root`], but tells a survivor's operator how to get a backup. Its silent
+    /// peers may have enabled authentication, so it cannot serve one itself.
+    async fn authorize_backup(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
+        let is_alone =
+            || self.settings.leader.id().is_none() && self.queue.view().needs_confirmation();
+        let give_up = async {
+            let _ = self.fail_when_leaderless(call.method).await;
+            if is_alone() { Err(Status::TIMEOUT) } else { std::future::pending().await }
+        };
+        match future::or(self.authorize_root(call, who), give_up).await {
+            Err(status) if status.code == Code::Unavailable && is_alone() => {
+                Err(NO_QUORUM_FOR_BACKUP)
+            }
+            permitted => permitted,
+        }
     }
 
     /// Like [`Api::authorize_root`], for a standby's status. That changes nothing, and shows little
