@@ -99,7 +99,7 @@ fn run() -> ExitCode {
                 Err(failure) => {
                     let code = failure.code();
                     if !is_human_readable {
-                        tracing::error!(error = %failure, exit_code = code, "exiting after a fatal error");
+                        logging::fatal("exiting after a fatal error", &failure, code);
                     }
                     if silent || is_human_readable {
                         print_stderr(&format!("cored: {failure}\n"));
@@ -120,7 +120,7 @@ fn run() -> ExitCode {
         Err(EarlyExit::Invalid(error)) => {
             let log = LogConfig::default();
             if !logging::is_human_readable(&log) && logging::start(&log).is_ok() {
-                tracing::error!(error = %error, "failed to verify flags");
+                logging::fatal("failed to verify flags", &error, 1);
             } else {
                 print_stderr(&format!("cored: {error}\n"));
             }
@@ -186,6 +186,6 @@ fn log_notice(notice: &Notice) {
     let fact = format!("{key}: {value}");
     match level {
         Level::Debug | Level::Info => tracing::info!(fact, "{text}"),
-        Level::Warn | Level::Error => tracing::warn!(fact, "{text}"),
+        Level::Warn | Level::Error | Level::Fatal => tracing::warn!(fact, "{text}"),
     }
 }

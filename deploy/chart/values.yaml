@@ -27,6 +27,7 @@ tls:
   issuer: {}
 
 storage:
+  # The quota is a quarter of the volume, and at least 2 GiB.
   size: 20Gi
   # Empty for the default class. The WAL needs a fast disk: below 10 ms for a durable write.
   class: ""

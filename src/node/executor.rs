@@ -218,11 +218,13 @@ fn front_config(
     queue: &Rc<RequestQueue>,
     metrics: &Arc<cored_metrics::CoreMetrics>,
 ) -> cored_frontend::Config {
+    let own_urls = shared.config.advertise_client_urls.iter();
     cored_frontend::Config {
         limits: shared.limits.clone(),
         access: cored_frontend::Access {
             origins: shared.config.cors.clone(),
             hosts: shared.config.host_whitelist.clone(),
+            own_hosts: own_urls.map(|url| url.host.clone()).collect(),
             no_gateway: !shared.config.has_gateway,
         },
         metrics: page(shared, queue),

@@ -126,7 +126,7 @@ impl Failure {
     }
 }
 
-const PANIC_EXIT_CODE: i32 = 70;
+const PANIC_EXIT_CODE: u8 = 70;
 
 /// After a panic the process exits within this time, even if its output is blocked.
 const PANIC_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -135,7 +135,7 @@ const PANIC_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Otherwise the member would keep running without that thread and never respond. Acknowledged
 /// writes are already durable.
 pub fn exit_on_panic() {
-    let end = || signal_hook::low_level::exit(PANIC_EXIT_CODE);
+    let end = || signal_hook::low_level::exit(PANIC_EXIT_CODE.into());
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panicked| {
         let exit_later = move || {
@@ -144,6 +144,7 @@ pub fn exit_on_panic() {
         };
         // Without this thread, the process still exits, but only once its output is unblocked.
         let _ = thread::Builder::new().name("exit".into()).spawn(exit_later);
+        logging::fatal("exiting after a panic", panicked, PANIC_EXIT_CODE);
         logging::finish();
         print(panicked);
         end()
@@ -154,6 +155,7 @@ pub fn exit_on_panic() {
 mod tests {
     use std::process::Command;
 
+    use cored_config::{Level, LogConfig};
     use cored_net::{runtime, testing::driver};
 
     use super::*;
@@ -166,6 +168,8 @@ mod tests {
             return;
         }
         exit_on_panic();
+        let config = LogConfig { level: Level::Error, ..LogConfig::default() };
+        logging::start(&config).expect("a log");
         let core = std::thread::spawn(|| {
             runtime::run(driver(), None, async {
                 runtime::spawn(async { panic!("a task has a defect") });
@@ -183,7 +187,8 @@ mod tests {
         let output = command.args(["--exact", test, "--nocapture"]).env(CHILD, "1").output();
         let output = output.expect("it runs");
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(PANIC_EXIT_CODE), "{stderr}");
-        assert!(stderr.contains("a task has a defect"), "{stderr}");
+        assert_eq!(output.status.code(), Some(PANIC_EXIT_CODE.into()), "{stderr}");
+        let fatal = stderr.lines().find(|line| line.starts_with(r#"{"level":"fatal""#));
+        assert!(fatal.is_some_and(|line| line.contains("a task has a defect")), "{stderr}");
     }
 }

@@ -85,6 +85,8 @@ pub(super) fn watch(config: &Config, data_dir: &DataDirectory) -> io::Result<()>
             let error = super::restart_process(None);
             tracing::warn!(%error, "exiting instead");
         }
+        let error = format!("{changed} has been replaced");
+        logging::fatal("exiting after a fatal error", &error, 1);
         logging::finish();
         signal_hook::low_level::exit(1)
     };

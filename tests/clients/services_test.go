@@ -154,7 +154,7 @@ func TestMaintenanceStatus(t *testing.T) {
 	equal(t, "learner", status.IsLearner, false)
 	equal(t, "errors", len(status.Errors), 0)
 	equal(t, "term", status.RaftTerm, status.Header.RaftTerm)
-	if status.RaftIndex == 0 || status.RaftAppliedIndex == 0 || status.RaftAppliedIndex > status.RaftIndex || status.DbSize <= 0 || status.DbSizeInUse <= 0 || status.DbSizeQuota != 2<<30 {
+	if status.RaftIndex == 0 || status.RaftAppliedIndex == 0 || status.RaftAppliedIndex > status.RaftIndex || status.DbSize <= 0 || status.DbSizeInUse <= 0 || status.DbSizeQuota < 2<<30 {
 		t.Fatalf("%v", status)
 	}
 	put(t, at, "w")

@@ -180,3 +180,38 @@ fn coredctl_connects_through_the_proxy_of_its_environment() {
     assert!(put("kv.invalid:2379", "").expect_err("rejected").contains("407 Who"));
     assert_eq!(put(&format!("127.0.0.1:{port}"), ""), Ok("OK\n".into()), "loopback is direct");
 }
+
+#[test]
+fn a_website_can_write_only_if_its_origin_is_listed() {
+    let put = |server: &Server, origin: &str| {
+        let body = r#"{"key":"aw==","value":"dg=="}"#;
+        let mut socket = server.socket();
+        let request = format!(
+            "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+             Origin: {origin}\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        socket.write_all(request.as_bytes()).expect("sent");
+        let mut response = String::new();
+        socket.read_to_string(&mut response).expect("a response");
+        response
+    };
+    let mut server = Server::start();
+    assert!(put(&server, "https://a.example").starts_with("HTTP/1.1 403 "));
+    server.process.kill();
+    server.restart_with(|command| _ = command.arg("--cors=https://a.example:443"));
+    assert!(put(&server, "https://b.example").starts_with("HTTP/1.1 403 "));
+    assert_eq!(server.get("k"), None);
+    let response = put(&server, "https://a.example");
+    assert!(response.contains("access-control-allow-origin: https://a.example"), "{response}");
+    assert_eq!(server.get("k").as_deref(), Some("v"));
+}
+
+#[test]
+fn the_default_quota_follows_the_file_system() {
+    let server = Server::start();
+    let found = rustix::fs::statvfs(server.place.data()).expect("a file system");
+    let quarter_gib = (found.f_blocks * found.f_frsize / 4) >> 30;
+    let (_, status) = server.call("/v3/maintenance/status", &json!({}));
+    assert_eq!(status["dbSizeQuota"], (quarter_gib.max(2) << 30).to_string());
+}

@@ -200,3 +200,19 @@ fn the_log_shows_who_leads_and_why() {
     assert_eq!(status, 200, "{response}");
     expect_line(&cluster, last, from, "a member was removed", &["m3 ("]);
 }
+
+#[test]
+fn an_abnormal_exit_is_logged_at_level_fatal() {
+    if common::is_other_server() {
+        return;
+    }
+    let server = Server::start();
+    for (flag, start) in [
+        ("--log-level=fatal", r#"{"level":"fatal""#),
+        ("--log-format=console", "\tfatal\t"),
+        ("--log-level=unknown", r#"{"level":"fatal""#),
+    ] {
+        let (status, text) = common::Process::spawn(server.place.command().arg(flag)).end();
+        assert!(!status.success() && text.matches(start).count() == 1, "{flag}: {text}");
+    }
+}

@@ -72,7 +72,7 @@ fn a_terminal_shows_plain_lines() {
     child.wait().expect("it exits");
     assert!(text.starts_with("cored "), "{text}");
     let data = place.data().display().to_string();
-    for part in [&open, &data, "2 GiB", "coredctl", "warning: anyone who can reach"] {
+    for part in [&open, &data, " GiB of keys", "coredctl", "warning: anyone who can reach"] {
         assert!(text.contains(part), "no {part:?} in:\n{text}");
     }
 }

@@ -18,6 +18,8 @@ pub struct Call {
     pub method: Method,
     /// When its request arrived. Defaults to the time at which admission receives it.
     pub arrived: Option<Instant>,
+    /// Whether a `LeaseRevoke` must fail if the lease has a key.
+    pub spares_keys: bool,
     /// What it has waited for during its admission.
     pub(crate) delayed_by: Option<Wait>,
     /// Shared by the calls that have the same metadata.
@@ -45,6 +47,7 @@ impl Call {
         Call {
             method,
             arrived: None,
+            spares_keys: false,
             delayed_by: None,
             caller: caller.into(),
             who: Credential::Anonymous,

@@ -131,7 +131,7 @@ impl IgnoredSetting {
         } else if is(&["hostwhitelist"]) {
             value != "*" && config.host_whitelist.is_empty()
         } else if name.ends_with("cors") {
-            value != "*" && config.cors.is_empty()
+            value != "*" && config.cors.iter().any(|origin| origin == "*")
         } else if is(&["listenclienturls"]) {
             requests_tls && !has_tls(&config.listen_client_urls)
         } else if is(&["listenpeerurls"]) {

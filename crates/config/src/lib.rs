@@ -73,7 +73,7 @@ pub struct Config {
     pub client_tls: tls::Tls,
     pub peer_tls: tls::Tls,
     pub has_gateway: bool,
-    /// Origins allowed to read responses. Empty allows all.
+    /// Origins whose pages may send requests, or `*` for all.
     pub cors: Vec<String>,
     /// Allowed values of the HTTP `Host` header. Empty allows all.
     pub host_whitelist: Vec<String>,
@@ -102,6 +102,8 @@ pub struct Config {
     pub max_concurrent_streams: u32,
     /// `--quota-backend-bytes`, with 0 replaced by 2 GiB as in etcd. Negative disables the quota.
     pub quota_bytes: i64,
+    /// Whether the flag is 0, so that a large file system raises the quota.
+    pub scales_quota: bool,
     /// `--auto-compaction-mode` and `--auto-compaction-retention`. `None` keeps all history.
     pub auto_compaction: Option<Retention>,
     pub heartbeat: Duration,

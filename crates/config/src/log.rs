@@ -26,6 +26,8 @@ pub enum Level {
     Info,
     Warn,
     Error,
+    /// The reason for an abnormal exit, which is always logged.
+    Fatal,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -87,7 +87,8 @@ pub const FLAGS: &[Flag] = &[
         "0",
         Form::Number,
         "Maximum size in bytes of keys, values and their history. Beyond it, the NOSPACE alarm is raised\n\
-         and writes are rejected. 0 means 2 GiB; a negative value disables the quota.",
+         and writes are rejected. 0 means a quarter of the data directory's file system, and at least\n\
+         2 GiB. A negative value disables the quota.",
     ),
     etcd(
         MEMBER,
@@ -361,9 +362,10 @@ pub const FLAGS: &[Flag] = &[
     etcd(
         SECURITY,
         "cors",
-        "*",
+        "",
         Form::Origins,
-        "CORS origins allowed to use the JSON gateway and HTTP endpoints, as URLs with a port.",
+        "Origins whose web pages may use the JSON gateway and HTTP endpoints, as URLs with a port,\n\
+         or * for all, which is etcd's default.",
     ),
     etcd(
         SECURITY,

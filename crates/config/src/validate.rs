@@ -17,11 +17,8 @@ use super::{
     AuthToken, Config, Error, Io, JwtOptions, Level, Notice, Retention, go, log, table, value,
 };
 
-/// The quota used when `--quota-backend-bytes` is 0.
+/// etcd's quota when `--quota-backend-bytes` is 0, and the least that a member then uses.
 const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
-
-/// etcd logs a warning above this.
-const QUOTA_RECOMMENDED_MAX_BYTES: i64 = 8 << 30;
 
 /// etcd logs a warning above this.
 const REQUEST_BYTES_RECOMMENDED_MAX: u64 = 10 << 20;
@@ -146,7 +143,7 @@ pub(super) fn config(
         client_tls,
         peer_tls,
         has_gateway: values.boolean("enable-grpc-gateway"),
-        cors: parse_allowlist(values.text("cors")),
+        cors: parse_origins(values.text("cors")),
         host_whitelist: parse_allowlist(values.text("host-whitelist")),
         initial_cluster,
         discovery: discovery::read(values, notices)?,
@@ -164,7 +161,8 @@ pub(super) fn config(
         max_request_bytes,
         max_txn_ops: usize::try_from(max_txn_ops).unwrap_or(usize::MAX),
         max_concurrent_streams: u32::try_from(streams).expect("just limited"),
-        quota_bytes,
+        quota_bytes: quota_bytes.unwrap_or(QUOTA_DEFAULT_BYTES),
+        scales_quota: quota_bytes.is_none(),
         auto_compaction: auto_compaction(values, notices)?,
         heartbeat,
         election,
@@ -208,24 +206,17 @@ pub(super) fn config(
     })
 }
 
-/// Returns the quota, and adds the notes that etcd logs about it at startup.
-fn quota(values: &Values, notices: &mut Vec<Notice>) -> i64 {
-    let configured = value::number(values.text("quota-backend-bytes")).unwrap_or(0);
-    let bytes = if configured == 0 { QUOTA_DEFAULT_BYTES } else { configured };
-    let mut notify = |level, text| {
-        notices.push(Notice { level, text, key: "quota-size-bytes", value: bytes.to_string() });
+/// Returns the quota if one is set, and adds the note that etcd logs about it at startup.
+fn quota(values: &Values, notices: &mut Vec<Notice>) -> Option<i64> {
+    let bytes = value::number(values.text("quota-backend-bytes")).unwrap_or(0);
+    let text = match bytes {
+        ..0 => "disabled backend quota",
+        0 => return None,
+        _ => "enabled backend quota",
     };
-    match configured {
-        ..0 => notify(Level::Info, "disabled backend quota"),
-        0 => notify(Level::Info, "enabled backend quota with default value"),
-        _ => {
-            if bytes > QUOTA_RECOMMENDED_MAX_BYTES {
-                notify(Level::Warn, "quota exceeds the maximum value");
-            }
-            notify(Level::Info, "enabled backend quota");
-        }
-    }
-    bytes
+    let value = bytes.to_string();
+    notices.push(Notice { level: Level::Info, text, key: "quota-size-bytes", value });
+    Some(bytes)
 }
 
 /// Reads the feature gates, including their etcd 3.5 flag names.
@@ -441,6 +432,10 @@ fn duration_or(values: &Values, flag: &str, default: Duration) -> Duration {
 fn parse_allowlist(list: &str) -> Vec<String> {
     let items = || list.split(',').filter(|item| !item.is_empty());
     if items().any(|item| item == "*") { Vec::new() } else { items().map(str::to_owned).collect() }
+}
+
+fn parse_origins(list: &str) -> Vec<String> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
 /// Returns the flag's value, or its default if the value is empty, as etcd does for some flags.

@@ -23,7 +23,7 @@ pub(super) fn check(form: Form, text: &str) -> Result<(), String> {
         Form::Number => number(text).map(drop),
         Form::Duration => duration(text).map(drop),
         Form::Urls => url::parse_list(text).map(drop).map_err(|error| error.to_string()),
-        Form::Origins if text == "*" => Ok(()),
+        Form::Origins if matches!(text, "" | "*") => Ok(()),
         Form::Origins => check(Form::Urls, text),
         Form::Gates => Features::parse(text).map(drop),
     }

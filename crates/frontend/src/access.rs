@@ -1,22 +1,36 @@
 //! Controls which websites may use the JSON gateway and the HTTP endpoints (`--cors` and
-//! `--host-whitelist`). This protects only browser users: other clients can send any header.
+//! `--host-whitelist`). A hostile page can make a browser send requests to members that its author
+//! cannot reach: on the user's machine, behind a firewall, or with the user's certificate. CORS
+//! headers only hide the response, so such a request must be rejected before it has an effect.
+//!
+//! This protects only browser users: other clients can send any header.
+
+use std::net::IpAddr;
 
 use http::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
-use http::request::Parts;
-use http::{Request, Response, StatusCode};
+use http::{Method as Verb, Request, Response, StatusCode};
 
 use super::body::Body;
-use super::{cross_site, endpoints};
+use super::endpoints;
 
-/// The allow lists. An empty list allows everything.
+/// The allow lists.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// `--cors`: origins that may read responses.
+    /// `--cors`: the origins whose pages may send requests, or `*` for all.
     pub origins: Vec<String>,
-    /// `--host-whitelist`: this member's host names and addresses.
+    /// `--host-whitelist`: this member's host names and addresses. Empty allows all.
     pub hosts: Vec<String>,
+    /// The hosts of `--advertise-client-urls`.
+    pub own_hosts: Vec<String>,
     /// `--enable-grpc-gateway=false`: nothing is served under `/v3/`.
     pub no_gateway: bool,
+}
+
+/// What a connection tells about its client.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Sender {
+    pub(super) is_loopback: bool,
+    pub(super) has_certificate: bool,
 }
 
 impl Access {
@@ -46,21 +60,82 @@ impl Access {
         Some(endpoints::text(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Whether this is a cross-site request from an origin that `--cors` does not list.
-    pub(super) fn is_cross_site(&self, request: &Parts) -> bool {
-        let is_named = !self.origins.is_empty() && self.origin(&request.headers).is_some();
-        !is_named && cross_site::is_cross_site(&request.headers, &request.uri)
+    /// Whether a request for `path` is served. That of another site's page needs a listed origin,
+    /// unless the user has followed a link.
+    pub(super) fn allows<B>(&self, request: &Request<B>, path: &str, sender: Sender) -> bool {
+        let headers = request.headers();
+        let is_foreign = is_cross_site(request) || sender.is_loopback && self.is_rebound(headers);
+        // As in CORS, `*` does not extend to credentials that the browser adds by itself.
+        let is_listed = self.lists(headers) || self.lists_all() && !sender.has_certificate;
+        !is_foreign || is_listed || is_link(request, path)
     }
 
     /// The origin allowed to read the response to a request with these headers, if any.
     pub(super) fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
-        if self.origins.is_empty() {
+        if self.lists_all() {
             return Some(HeaderValue::from_static("*"));
         }
-        let origin = headers.get(ORIGIN)?;
-        let is_allowed = self.origins.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes());
-        if is_allowed { Some(origin.clone()) } else { None }
+        if self.lists(headers) { headers.get(ORIGIN).cloned() } else { None }
     }
+
+    fn lists_all(&self) -> bool {
+        self.origins.iter().any(|listed| listed == "*")
+    }
+
+    fn lists(&self, headers: &HeaderMap) -> bool {
+        let Some(origin) = text(headers, ORIGIN.as_str()) else { return false };
+        let origin = without_default_port(origin);
+        let mut listed = self.origins.iter().filter(|listed| *listed != "*");
+        listed.any(|listed| without_default_port(listed).eq_ignore_ascii_case(origin))
+    }
+
+    /// Whether the page was loaded without TLS, under a name that anyone may control. Its owner can
+    /// make that name resolve to this machine, and the browser then takes the member for the page's
+    /// own server (DNS rebinding). Only a local client is known to have no need for such a name.
+    fn is_rebound(&self, headers: &HeaderMap) -> bool {
+        let origin = text(headers, ORIGIN.as_str()).unwrap_or_default();
+        let Some(authority) = origin.strip_prefix("http://") else { return false };
+        let host = host_of(authority);
+        let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+        let is_localhost = host == "localhost" || host.ends_with(".localhost");
+        let mut known = self.hosts.iter().chain(&self.own_hosts);
+        !(is_address || is_localhost || known.any(|known| known.eq_ignore_ascii_case(host)))
+    }
+}
+
+/// Whether a browser has sent the request for a page of another origin. Other clients send neither
+/// of the headers used here.
+fn is_cross_site<B>(request: &Request<B>) -> bool {
+    let header = |name| request.headers().get(name).map(HeaderValue::as_bytes);
+    // Browsers send this only over TLS and to localhost.
+    if let Some(relation) = header("sec-fetch-site") {
+        return !matches!(relation, b"same-origin" | b"none");
+    }
+    let Some(origin) = header(ORIGIN.as_str()) else { return false };
+    let authority = request.uri().authority().map(|authority| authority.as_str().as_bytes());
+    let host = header(HOST.as_str()).or(authority);
+    let name = origin.windows(3).position(|text| text == b"://").map(|at| &origin[at + 3..]);
+    // A page with an opaque origin sends `null`.
+    !matches!((name, host), (Some(name), Some(host)) if name.eq_ignore_ascii_case(host))
+}
+
+/// Whether the browser opens the web UI, or a page to which monitoring tools link, in a window.
+fn is_link<B>(request: &Request<B>, path: &str) -> bool {
+    let headers = request.headers();
+    request.method() == Verb::GET
+        && text(headers, "sec-fetch-mode") == Some("navigate")
+        && matches!(text(headers, "sec-fetch-dest"), None | Some("document"))
+        && (matches!(path, "/" | "/version") || endpoints::is_monitoring(path))
+}
+
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// `--cors` requires a port, but browsers omit the scheme's default.
+fn without_default_port(origin: &str) -> &str {
+    let port = if origin.starts_with("https:") { ":443" } else { ":80" };
+    origin.strip_suffix(port).unwrap_or(origin)
 }
 
 fn host_of(authority: &str) -> &str {
@@ -100,30 +175,77 @@ mod tests {
         assert!(http_body::Body::size_hint(rejection.body()).exact().expect("a text") < 1000);
     }
 
-    #[test]
-    fn only_known_origins_are_allowed() {
-        let allowed = |origins: &[&str], origin: Option<&'static str>| {
-            let origins = origins.iter().map(|origin| (*origin).to_owned()).collect();
-            let origin = origin.map(|origin| (ORIGIN, HeaderValue::from_static(origin)));
-            Access { origins, ..Access::default() }.origin(&origin.into_iter().collect())
-        };
-        let known = "http://a.example:80";
-        assert_eq!(allowed(&[], None).expect("all"), "*");
-        assert_eq!(allowed(&[known], Some(known)).expect("known"), known);
-        assert_eq!(allowed(&[known], Some("http://b.example:80")), None);
-        assert_eq!(allowed(&[known], None), None);
+    fn listing(origins: &[&str]) -> Access {
+        let origins = origins.iter().map(|origin| (*origin).to_owned()).collect();
+        Access { origins, ..Access::default() }
+    }
+
+    fn post(headers: &[(&str, &str)]) -> Request<()> {
+        let mut request = Request::post("http://x/");
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        request.body(()).expect("a request")
     }
 
     #[test]
-    fn a_listed_origin_may_write() {
-        let is_foreign = |origins: &[&str]| {
-            let origins = origins.iter().map(|origin| (*origin).to_owned()).collect();
-            let request = Request::put("http://member:2379/").header(ORIGIN, "http://a.example");
-            let (parts, ()) = request.body(()).expect("a request").into_parts();
-            Access { origins, ..Access::default() }.is_cross_site(&parts)
+    fn only_listed_origins_may_read_responses() {
+        let allowed = |origins: &[&str], headers: &[(&str, &str)]| {
+            listing(origins).origin(post(headers).headers())
         };
-        assert!(is_foreign(&[]), "`*` only allows reading responses");
-        assert!(is_foreign(&["http://b.example"]));
-        assert!(!is_foreign(&["http://b.example", "http://a.example"]));
+        let known = "http://a.example:81";
+        assert_eq!(allowed(&[], &[("origin", known)]), None);
+        assert_eq!(allowed(&["*"], &[]).expect("all"), "*");
+        assert_eq!(allowed(&[known], &[("origin", known)]).expect("known"), known);
+        assert_eq!(allowed(&[known], &[("origin", "http://b.example:81")]), None);
+        assert_eq!(allowed(&[known], &[]), None);
+    }
+
+    #[test]
+    fn only_cross_site_browser_requests_are_rejected() {
+        for (headers, is_allowed) in [
+            (&[][..], true),
+            (&[("sec-fetch-site", "none")], true),
+            (&[("sec-fetch-site", "same-origin"), ("origin", "https://proxy")], true),
+            (&[("sec-fetch-site", "same-site")], false),
+            (&[("sec-fetch-site", "cross-site")], false),
+            (&[("host", "a:2379"), ("origin", "http://a:2379")], true),
+            (&[("host", "a:2379"), ("origin", "https://A:2379")], true),
+            (&[("host", "a:2379"), ("origin", "http://a")], false),
+            (&[("host", "a:2379"), ("origin", "http://b:2379")], false),
+            (&[("host", "a:2379"), ("origin", "null")], false),
+            (&[("origin", "http://x")], true),
+            (&[("origin", "http://y")], false),
+        ] {
+            let allows = listing(&[]).allows(&post(headers), "/", Sender::default());
+            assert_eq!(allows, is_allowed, "{headers:?}");
+        }
+    }
+
+    #[test]
+    fn a_listed_origin_is_served() {
+        let allows = |origins: &[&str], has_certificate| {
+            let sender = Sender { has_certificate, is_loopback: true };
+            listing(origins).allows(&post(&[("origin", "https://a.example")]), "/", sender)
+        };
+        assert!(allows(&["http://b.example:80", "https://A.example:443"], true));
+        assert!(!allows(&["http://a.example:80", "https://a.example:80"], false));
+        assert!(allows(&["*"], false));
+        assert!(!allows(&["*"], true), "the certificate needs an origin that is named");
+    }
+
+    #[test]
+    fn a_local_browser_must_use_a_name_that_cannot_be_rebound() {
+        let access = Access { own_hosts: vec!["member".to_owned()], ..Access::default() };
+        let allows = |host: &str, is_loopback| {
+            let request = post(&[("host", host), ("origin", &format!("http://{host}"))]);
+            access.allows(&request, "/", Sender { is_loopback, has_certificate: false })
+        };
+        for host in ["localhost:1", "a.localhost", "127.0.0.1:1", "[::1]:1", "[::1]", "member:1"] {
+            assert!(allows(host, true), "{host}");
+        }
+        for host in ["evil.example:1", "localhost.example", "127.0.0.1.example:1"] {
+            assert!(!allows(host, true) && allows(host, false), "{host}");
+        }
     }
 }

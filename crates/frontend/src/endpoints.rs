@@ -21,7 +21,7 @@ use sha2::{Digest, Sha256};
 
 use super::body::Body;
 use super::receiving::{IncomingBody, discard};
-use super::{ConnectionInfo, Front, Service, cross_site, grpc, gzip};
+use super::{ConnectionInfo, Front, Service, grpc, gzip};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const HTML: &str = "text/html; charset=utf-8";
@@ -88,14 +88,7 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
         "/debug/vars" => page(JSON, (front.config.vars)().into()),
         _ => {
             let query = request.uri().query().unwrap_or_default();
-            let mut caller = grpc::caller(request.headers(), origin);
-            // A browser presents the user's certificate even for requests that another website
-            // triggers, so don't let it authenticate those.
-            if caller.common_name.is_some()
-                && cross_site::is_cross_site(request.headers(), request.uri())
-            {
-                caller.common_name = None;
-            }
+            let caller = grpc::caller(request.headers(), origin);
             Rc::clone(&front.calls).page(path.to_owned(), query.to_owned(), caller).await
         }
     };

@@ -17,7 +17,7 @@
 //! socket            a buffered socket                clock       timers
 //! route             picks gRPC, gateway or endpoint  access      allowed hosts and origins
 //! grpc              frames, metadata and status      deadline    call timeouts
-//! gzip              compression                      cross_site  detects cross-site requests
+//! gzip              compression
 //! raw               single keys over plain HTTP      websocket   JSON streams for browsers
 //! json              the JSON gateway                 endpoints   /health /version /metrics …
 //! body              response bodies                  relay       the body of a streaming call
@@ -34,7 +34,6 @@ mod clock;
 mod close_reason;
 mod connection;
 mod connection_limit;
-mod cross_site;
 mod deadline;
 mod endpoints;
 mod eviction;

@@ -13,10 +13,11 @@
 //!
 //! The ETag is the key's mod revision. Anyone who can write a key controls what a browser receives
 //! here, so responses carry headers that stop browsers from executing or embedding it. Unlike the
-//! JSON gateway, this route allows no cross-site reads or writes.
+//! JSON gateway, this route sends no CORS headers.
 //!
 //! This is the only frontend module that knows the API's messages.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -24,7 +25,7 @@ use cored_api::status::{Code, Status};
 use cored_api::{Call, LargeResponse, Response as Message, http::endpoints};
 use cored_config::go;
 use cored_proto::Method;
-use cored_proto::call::proves_no_effect;
+use cored_proto::call::{Call as Rpc, proves_no_effect};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request as Operation;
@@ -39,17 +40,16 @@ use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
 use http_body::Body as _;
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
 use super::body::Body;
 use super::chunked::{ChunkedBody, Format};
 use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
-use super::{CallMeter, ConnectionInfo, Front, Service, cross_site, grpc, json};
+use super::{CallMeter, ConnectionInfo, Front, Service, grpc, json};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.
 pub(super) const PATH: &str = "/v3/kv/raw/";
 
-const CROSS_SITE: Status =
-    Status::fixed(Code::PermissionDenied, "cross-site requests must not change keys");
 const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found");
 const PRECONDITION_FAILED: Status =
     Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
@@ -63,9 +63,6 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
 ) -> Response<Body> {
     let result = match parts.method {
         Verb::GET | Verb::HEAD => read(front, origin, key, &parts).await,
-        Verb::PUT | Verb::DELETE if cross_site::is_cross_site(&parts.headers, &parts.uri) => {
-            Err(CROSS_SITE)
-        }
         Verb::PUT | Verb::DELETE => {
             let written = write(front, origin, key, &parts, &mut body).await;
             if written.is_err() {
@@ -112,6 +109,7 @@ async fn read<C: Service>(
     key: Bytes,
     parts: &Parts,
 ) -> Result<Response<Body>, Status> {
+    reject_method_override(&parts.headers)?;
     let revision = match parameter(parts, &["revision"])? {
         Some((name, text)) => text.parse().map_err(|_| invalid_value(name, &text))?,
         None => 0,
@@ -128,8 +126,15 @@ async fn read<C: Service>(
         return Err(MISSING);
     };
     let mut response = Response::new(Body::Nothing);
-    let revision = range.header.map_or(0, |header| header.revision);
-    describe(&kv, revision, response.headers_mut());
+    describe(&kv, range.header.map_or(0, |header| header.revision), response.headers_mut());
+    // An older version does not expire with its lease.
+    if kv.lease != 0 && revision <= 0 {
+        let query = pb::LeaseTimeToLiveRequest { id: kv.lease, keys: false };
+        // The value has been read, so an error only omits the header.
+        if let Ok(lease) = ask(front, origin, parts, Method::LeaseTimeToLive, query).await {
+            response.headers_mut().insert("kv-ttl", lease.ttl.max(0).into());
+        }
+    }
     if is_known(&parts.headers, kv.mod_revision) {
         call.finish(Code::Ok);
         *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -210,52 +215,135 @@ async fn write<C: Service, B: IncomingBody>(
     parts: &Parts,
     body: &mut B,
 ) -> Result<Response<Body>, Status> {
+    reject_unsupported_headers(&parts.headers)?;
     let compare = conditions(&parts.headers, &key)?;
-    let names: &[&str] = if parts.method == Verb::PUT { &["lease", "ttl"] } else { &[] };
-    let parameter = parameter(parts, names)?;
-    let lease = match &parameter {
-        None => 0,
+    let is_put = parts.method == Verb::PUT;
+    let mut lease = 0;
+    let mut ttl_s = None;
+    match parameter(parts, if is_put { &["lease", "ttl"] } else { &[] })? {
+        None => {}
         Some(("ttl", text)) => {
-            let ttl = go::parse_ttl(text).map_err(|_| invalid_value("ttl", text))?;
-            let grant = async |_| Ok(pb::LeaseGrantRequest { ttl, id: 0 }.encode_to_vec().into());
-            let granted = invoke_small(front, origin, parts, Method::LeaseGrant, grant).await?;
-            decode::<pb::LeaseGrantResponse>(granted)?.id
+            ttl_s = Some(go::parse_ttl(&text).map_err(|_| invalid_value("ttl", &text))?);
         }
-        Some((name, text)) => parse_lease(text).ok_or_else(|| invalid_value(name, text))?,
-    };
+        Some((name, text)) => {
+            lease = parse_lease(&text).ok_or_else(|| invalid_value(name, &text))?
+        }
+    }
+    // Reading the lease in the transaction tells each of several writers which one it has replaced.
+    let reads_lease = ttl_s.is_some() || !is_put;
+    let mut without_read = None;
     let receive = async |bytes_max| {
-        let operation = if parts.method == Verb::PUT {
-            let value = whole(origin, body, bytes_max).await?;
+        let key = key.clone();
+        let mut request = Vec::new();
+        if reads_lease {
+            let range = pb::RangeRequest { key: key.clone(), keys_only: true, ..<_>::default() };
+            request = transaction(Vec::new(), Operation::RequestRange(range)).encode_to_vec();
+        }
+        let operation = if is_put {
+            let mut buffer = whole(origin, body, bytes_max).await?;
+            // The TTL begins once the value has arrived. Its buffer stays charged during the grant.
+            if let Some(ttl) = ttl_s {
+                let grant = pb::LeaseGrantRequest { ttl, id: new_lease_id(&key) };
+                lease = ask(front, origin, parts, Method::LeaseGrant, grant).await?.id;
+            }
+            let value = buffer.take().freeze();
             Operation::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
         } else {
             Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..<_>::default() })
         };
-        let success = vec![pb::RequestOp { request: Some(operation) }];
-        Ok(pb::TxnRequest { compare, success, failure: Vec::new() }.encode_to_vec().into())
+        // Protobuf merges concatenated messages, so a retry can omit the read without a copy.
+        let read_bytes = request.len();
+        transaction(compare, operation).encode(&mut request).expect("a vector grows");
+        let request = Bytes::from(request);
+        if reads_lease {
+            without_read = Some(request.slice(read_bytes..));
+        }
+        Ok(request)
     };
-    let txn = invoke_small(front, origin, parts, Method::Txn, receive).await;
-    let response = txn.and_then(|txn| write_response(parts, decode(txn)?, lease));
-    // After any other error the key may have been written, and a revocation would delete it.
-    if let Err(status) = &response
-        && proves_no_effect(status.code as u32)
-        && matches!(parameter, Some(("ttl", _)))
+    let mut txn = invoke_small(front, origin, parts, Method::Txn, receive).await;
+    if let Some(request) = without_read
+        && txn.as_ref().is_err_and(|status| status.code == Code::PermissionDenied)
     {
-        let revoke = async |_| Ok(pb::LeaseRevokeRequest { id: lease }.encode_to_vec().into());
-        // If this fails, the empty lease expires.
-        let _ = invoke_small(front, origin, parts, Method::LeaseRevoke, revoke).await;
+        // A user may have permission to write a key, but not to read it.
+        txn = invoke_small(front, origin, parts, Method::Txn, async |_| Ok(request)).await;
     }
-    response
+    let txn = txn.and_then(decode::<pb::TxnResponse>);
+    let unused = match &txn {
+        Ok(txn) if txn.succeeded => previous_lease(txn),
+        // The write may still be pending, and would then be deleted with its lease.
+        Err(status) if !is_settled(status) => 0,
+        _ if ttl_s.is_some() => lease,
+        _ => 0,
+    };
+    if is_lease_of(&key, unused) {
+        // If this fails, the lease expires.
+        let _ = revoke_if_empty(front, origin, parts, unused).await;
+    }
+    write_response(parts, txn?, lease)
+}
+
+fn transaction(compare: Vec<pb::Compare>, operation: Operation) -> pb::TxnRequest {
+    let success = vec![pb::RequestOp { request: Some(operation) }];
+    pb::TxnRequest { compare, success, failure: Vec::new() }
+}
+
+/// Whether a write that has failed with `status` was either rejected or applied.
+fn is_settled(status: &Status) -> bool {
+    proves_no_effect(status.code as u32) || status.code == Code::ResourceExhausted
+}
+
+/// The lease that the transaction has read before its write, or 0.
+fn previous_lease(txn: &pb::TxnResponse) -> i64 {
+    match txn.responses.first().and_then(|outcome| outcome.response.as_ref()) {
+        Some(Outcome::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.lease),
+        _ => 0,
+    }
+}
+
+/// Returns a random, positive ID that [`is_lease_of`] recognizes.
+///
+/// Each write has a lease of its own, so one that was replaced is never attached again. Renewing the
+/// previous lease instead could not change the TTL, or be atomic with the write and its conditions.
+fn new_lease_id(key: &[u8]) -> i64 {
+    let random = RandomState::new().hash_one(key) as u32;
+    lease_id(key, (random >> 1).max(1))
+}
+
+/// Whether `id` was granted for a TTL of `key`. Any other lease belongs to a client.
+fn is_lease_of(key: &[u8], id: i64) -> bool {
+    let nonce = (id >> 32) as u32;
+    nonce != 0 && id == lease_id(key, nonce)
+}
+
+/// The nonce, followed by 32 bits of a hash of it and the key. `coredctl put --ttl` uses the same IDs.
+fn lease_id(key: &[u8], nonce: u32) -> i64 {
+    let hash = Sha256::new().chain_update(nonce.to_be_bytes()).chain_update(key).finalize();
+    i64::from(nonce) << 32 | i64::from(u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
+}
+
+/// The engine checks the keys again, but a standby's source does not.
+async fn revoke_if_empty<C: Service>(
+    front: &Front<C>,
+    origin: &ConnectionInfo,
+    parts: &Parts,
+    id: i64,
+) -> Result<(), Status> {
+    let query = pb::LeaseTimeToLiveRequest { id, keys: true };
+    if ask(front, origin, parts, Method::LeaseTimeToLive, query).await?.keys.is_empty() {
+        ask(front, origin, parts, Method::LeaseRevoke, pb::LeaseRevokeRequest { id }).await?;
+    }
+    Ok(())
 }
 
 fn write_response(
     parts: &Parts,
-    txn: pb::TxnResponse,
+    mut txn: pb::TxnResponse,
     lease: i64,
 ) -> Result<Response<Body>, Status> {
     if !txn.succeeded {
         return Err(PRECONDITION_FAILED);
     }
-    let outcome = txn.responses.into_iter().next().and_then(|outcome| outcome.response);
+    let outcome = txn.responses.pop().and_then(|outcome| outcome.response);
     if matches!(outcome, Some(Outcome::ResponseDeleteRange(deleted)) if deleted.deleted == 0) {
         return Err(MISSING);
     }
@@ -268,6 +356,47 @@ fn write_response(
         response.headers_mut().insert("kv-lease", lease_header(lease));
     }
     Ok(response)
+}
+
+/// Rejects the headers that would change the meaning of a write. Other unknown headers are ignored,
+/// because clients and proxies add many.
+fn reject_unsupported_headers(headers: &HeaderMap) -> Result<(), Status> {
+    reject_method_override(headers)?;
+    for (name, value) in headers {
+        let is = |expected: &str| value.as_bytes().eq_ignore_ascii_case(expected.as_bytes());
+        let is_unsupported = match name.as_str() {
+            // Encodings of the body.
+            "content-encoding" => !is("identity"),
+            "transfer-encoding" => !is("chunked"),
+            "content-transfer-encoding" => !(is("binary") || is("8bit") || is("7bit")),
+            // Partial writes and copies.
+            "content-range" | "range" | "x-update-range" | "upload-offset" => true,
+            "x-amz-write-offset-bytes" | "x-amz-copy-source" => true,
+            // Checksums, which may also follow the body.
+            "content-md5" | "digest" | "content-digest" | "repr-digest" | "trailer" => true,
+            "x-goog-hash" | "x-amz-trailer" => true,
+            name if name.starts_with("x-amz-checksum-") || name.starts_with("x-checksum") => true,
+            // Conditions.
+            "if-match" | "if-none-match" => false,
+            "if" | "overwrite" | "idempotency-key" => true,
+            // The `kv-` headers only describe a key. In a request, they would seem to set its lease.
+            name => name.starts_with("if-") || name.starts_with("kv-"),
+        };
+        if is_unsupported {
+            return Err(invalid(&format!("unsupported header for a write: {name}")));
+        }
+    }
+    Ok(())
+}
+
+/// Applies to reads too, where a 200 would pass for the success of a write.
+fn reject_method_override(headers: &HeaderMap) -> Result<(), Status> {
+    for name in ["x-http-method-override", "x-http-method", "x-method-override"] {
+        if headers.contains_key(name) {
+            return Err(invalid(&format!("unsupported header: {name}")));
+        }
+    }
+    Ok(())
 }
 
 /// Converts `If-Match` and `If-None-Match` to compares.
@@ -310,13 +439,13 @@ async fn whole(
     origin: &ConnectionInfo,
     body: &mut impl IncomingBody,
     bytes_max: usize,
-) -> Result<Bytes, Status> {
+) -> Result<RequestBuffer, Status> {
     let mut buffer = RequestBuffer::new(origin.memory.partial_request());
     while let Some(chunk) = receiving::next_chunk(body, &buffer.held, UNEXPECTED_EOF).await? {
         grpc::check_size(buffer.bytes.len() + chunk.len(), bytes_max)?;
         buffer.append(&chunk, body, bytes_max).await?;
     }
-    Ok(buffer.take().freeze())
+    Ok(buffer)
 }
 
 /// Calls a method with the request that `receive` builds, which may have the given size.
@@ -334,7 +463,9 @@ async fn invoke<C: Service>(
         grpc::check_size(request.len(), bytes_max).map(|()| request)
     };
     let caller = grpc::caller(&parts.headers, origin);
-    let progress = Rc::clone(&front.calls).unary(Call::new(method, caller), receive);
+    let mut unary = Call::new(method, caller);
+    unary.spares_keys = true;
+    let progress = Rc::clone(&front.calls).unary(unary, receive);
     let response = async { progress.await?.response().await }.await;
     match response {
         Ok(response) => Ok((call, response)),
@@ -345,7 +476,7 @@ async fn invoke<C: Service>(
     }
 }
 
-/// Like [`invoke`], for a response without rows.
+/// Like [`invoke`], for a response without values.
 async fn invoke_small<C: Service>(
     front: &Front<C>,
     origin: &ConnectionInfo,
@@ -356,8 +487,26 @@ async fn invoke_small<C: Service>(
     let (mut call, response) = invoke(front, origin, parts, method, receive).await?;
     call.finish(Code::Ok);
     call.messages_sent(1);
-    let Message::Whole(response, _) = response else { return Err(json::MALFORMED) };
-    Ok(response)
+    match response {
+        Message::Whole(response, _) => Ok(response),
+        // Its only row has a long key.
+        Message::Large(large) => {
+            let chunks: Vec<Bytes> = large.chunks.try_collect().await?;
+            Ok(chunks.concat().into())
+        }
+    }
+}
+
+/// Calls a lease method. The future is boxed, so that it does not enlarge that of every request.
+async fn ask<C: Service, R: Rpc>(
+    front: &Front<C>,
+    origin: &ConnectionInfo,
+    parts: &Parts,
+    method: Method,
+    request: R,
+) -> Result<R::Response, Status> {
+    let receive = async |_| Ok(request.encode_to_vec().into());
+    decode(Box::pin(invoke_small(front, origin, parts, method, receive)).await?)
 }
 
 fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {

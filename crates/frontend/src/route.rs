@@ -5,10 +5,12 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use cored_api::status::{Code, Status};
 use cored_http2::{End, NewRequest, percent_decoded};
 use http::header::{HeaderMap, HeaderValue, LOCATION};
 use http::{Method as Verb, Request, Response, StatusCode};
 
+use super::access::Sender;
 use super::body::{Body, with_reservation};
 use super::grpc::CallHeaders;
 use super::http2::Exchange;
@@ -19,6 +21,11 @@ use super::{ConnectionInfo, Front, Service, endpoints, grpc, json, raw, spawn, w
 /// Longer paths get a 404 instead of a redirect. A redirect echoes the path, so with HPACK a tiny
 /// request could otherwise cause a large response.
 const REDIRECT_BYTES_MAX: usize = 256;
+
+const CROSS_SITE: Status = Status::fixed(
+    Code::PermissionDenied,
+    "this request comes from a web page whose origin is not listed in --cors",
+);
 
 /// Returns the parsed headers of a valid gRPC call. Starts serving any other HTTP/2 request.
 pub(super) fn of_http2<C: Service>(
@@ -68,18 +75,27 @@ async fn respond<C: Service, B: IncomingBody>(
     request: Request<B>,
 ) -> Response<Body> {
     let path = decoded(request.uri().path()).into_owned();
-    if origin.offer == Protocols::Monitoring {
+    let access = &front.config.access;
+    let is_monitoring = origin.offer == Protocols::Monitoring;
+    if !is_monitoring
+        && !origin.is_secure
+        && let Some(rejection) = access.rejection(&request)
+    {
+        return rejection;
+    }
+    let sender = Sender {
+        is_loopback: origin.client.is_some_and(|client| client.ip().is_loopback()),
+        has_certificate: origin.has_certificate,
+    };
+    if !access.allows(&request, &path, sender) {
+        return json::failed(&CROSS_SITE);
+    }
+    if is_monitoring {
         return if endpoints::is_monitoring(&path) {
             endpoints::respond(front, origin, &path, request).await
         } else {
             endpoints::not_found()
         };
-    }
-    let access = &front.config.access;
-    if !origin.is_secure
-        && let Some(rejection) = access.rejection(&request)
-    {
-        return rejection;
     }
     let allowed = access.origin(request.headers());
     let has_gateway = !access.no_gateway;

@@ -22,6 +22,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::panic::Location;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
@@ -60,6 +61,19 @@ pub fn print_stderr(text: &str) {
         // Standard error may be closed.
         None => drop(io::stderr().write_all(text.as_bytes())),
     }
+}
+
+/// Logs why the process is about to exit, at etcd's level `fatal`, on which alerts rely. Neither
+/// `--log-level` nor the rate limit applies. Does nothing if logging has not been set up.
+#[track_caller]
+pub fn fatal(message: &str, error: &dyn fmt::Display, exit_code: u8) {
+    let Some(log) = LOG.get() else { return };
+    let mut line = Line::new(cored_config::Level::Fatal, message);
+    let location = Location::caller();
+    line.caller = caller(location.file(), location.line());
+    line.fields.insert("error".to_owned(), error.to_string().into());
+    line.fields.insert("exit-code".to_owned(), exit_code.into());
+    log.write(&line);
 }
 
 /// Flushes all outputs, with a short timeout. Must be called before the process exits.
@@ -325,6 +339,7 @@ impl Line {
             cored_config::Level::Info => "info",
             cored_config::Level::Warn => "warn",
             cored_config::Level::Error => "error",
+            cored_config::Level::Fatal => "fatal",
         }
     }
 }

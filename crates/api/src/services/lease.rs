@@ -2,14 +2,15 @@
 
 use std::iter;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::request::{self, Reply, ReplyBody, Request};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{Access, Permit, Store};
+use cored_store::auth::{Access, ForbiddenKeys, Permit, Store};
 use cored_store::tenants::Kind;
 use cored_store::txn::{TxnError, cost};
-use cored_store::types::{LeaseId, Revision};
+use cored_store::types::{KeyRange, LeaseId, Revision};
 
 use crate::auth::authorize::Credential;
 use crate::call::Call;
@@ -34,8 +35,12 @@ impl Api {
             // denied request leaves the lease untouched.
             let permit = self.check_lease_keys(&who, Access::Write, Some(vec![id])).await?;
             let (_of_user, ticket) = self.wait_to_copy_forbidden(&who).await?;
-            let revoke =
-                Request::LeaseRevoke { id, forbidden: self.forbidden(&who, Access::Write)? };
+            let forbidden = if call.spares_keys {
+                Arc::new(ForbiddenKeys { ranges: vec![KeyRange::all()], ..<_>::default() })
+            } else {
+                self.forbidden(&who, Access::Write)?
+            };
+            let revoke = Request::LeaseRevoke { id, forbidden };
             Ok(self.queue.call_with_ticket(permit, revoke, ticket).await?)
         };
         let header = self.queue.header(self.retry_if_outdated(call, revoke).await?.revision.0);

@@ -84,9 +84,11 @@ fn a_harmless_ignored_key_only_warns() {
 
 #[test]
 fn flags_stricter_than_the_config_file_prevent_startup() {
-    for flag in ["--client-cert-auth=true", "--peer-trusted-ca-file=ca", "--cors=http://a:1"] {
+    for flag in ["--client-cert-auth=true", "--peer-trusted-ca-file=ca"] {
         assert_eq!(rejected(file(OPEN, &[flag])).as_deref(), flag.split('=').next());
     }
+    assert_eq!(rejected(file("cors: '*'", &["--cors=http://a:1"])).as_deref(), Some("--cors"));
+    assert_eq!(rejected(file(OPEN, &["--cors=http://a:1"])), None, "no origin is listed");
     let harmless = ["--name=a", "--client-cert-auth=false", "--cert-file=x", "--cors=*"];
     assert_eq!(rejected(file(OPEN, &harmless)), None);
     let protected = format!("{OPEN}  trusted-ca-file: ca");

@@ -404,14 +404,11 @@ fn the_effective_quota_is_logged() {
         (config.quota_bytes, notices.map(|notice| (notice.level, notice.text)).collect::<Vec<_>>())
     };
     let info = |text| (Level::Info, text);
-    let default = info("enabled backend quota with default value");
-    assert_eq!(noted("0"), (2 << 30, vec![default]));
+    assert_eq!(noted("0"), (2 << 30, vec![]), "it is logged once the file system is known");
     assert_eq!(noted("-1"), (-1, vec![info("disabled backend quota")]));
-    assert_eq!(noted("8589934592"), (8 << 30, vec![info("enabled backend quota")]));
-    let (bytes, notices) = noted("8589934593");
-    assert_eq!(bytes, (8 << 30) + 1);
-    let warning = (Level::Warn, "quota exceeds the maximum value");
-    assert_eq!(notices, [warning, info("enabled backend quota")]);
+    assert_eq!(noted("17179869184"), (16 << 30, vec![info("enabled backend quota")]));
+    assert!(config(&[]).scales_quota && config(&["--quota-backend-bytes=0"]).scales_quota);
+    assert!(!config(&["--quota-backend-bytes=2147483648"]).scales_quota);
 }
 
 #[test]
@@ -435,7 +432,7 @@ fn bootstrap_methods_are_mutually_exclusive() {
 }
 
 #[test]
-fn wildcard_allowlists_are_empty() {
+fn by_default_all_hosts_and_no_origins_are_allowed() {
     let allowed = |arguments: &[&str]| {
         let Config { cors, host_whitelist, .. } = config(arguments);
         (cors.join(" "), host_whitelist.join(" "))
@@ -443,7 +440,7 @@ fn wildcard_allowlists_are_empty() {
     assert_eq!(allowed(&[]), (String::new(), String::new()));
     let some = allowed(&["--cors=http://a:1,http://b:2", "--host-whitelist=a,b"]);
     assert_eq!(some, ("http://a:1 http://b:2".to_owned(), "a b".to_owned()));
-    assert_eq!(allowed(&["--host-whitelist=a,*"]).1, "");
+    assert_eq!(allowed(&["--cors=*", "--host-whitelist=a,*"]), ("*".to_owned(), String::new()));
     let rejected =
         "invalid value \"a\" for flag -cors: URL scheme must be http, https, unix, or unixs: a";
     assert_eq!(usage(&["--cors=a"]), rejected);

@@ -61,11 +61,6 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
     if parts.method != Verb::POST {
         return failed(&Status::fixed(Code::Unimplemented, "Method Not Allowed"));
     }
-    // Other cross-site requests are allowed, because they carry none of the user's credentials.
-    if origin.has_certificate && front.config.access.is_cross_site(&parts) {
-        let text = "cross-site requests must not use the browser's certificate";
-        return failed(&Status::fixed(Code::PermissionDenied, text));
-    }
     let encoding = match Encoding::of(parts.uri.query()) {
         Ok(encoding) => encoding,
         Err(status) => return failed(&status),

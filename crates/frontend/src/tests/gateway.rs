@@ -15,7 +15,7 @@ fn a_json_call_returns_json() {
     let (status, head, body) = server.http1("POST", "/v3/lease/leases", r#"{"anything":["else"]}"#);
     assert_eq!((status, body.as_str()), (200, "{}"));
     assert!(head.contains(JSON) && head.contains("grpc-metadata-content-type: application/grpc"));
-    assert!(head.contains("access-control-allow-origin: *"), "{head}");
+    assert!(!head.contains("access-control"), "{head}");
     let (status, _, body) = server.http1("POST", "/v3beta/lease/leases", "");
     assert_eq!((status, body.as_str()), (200, "{}"), "no body is an empty message");
     let heard = server.heard.lock().expect("not poisoned").clone();
@@ -213,4 +213,34 @@ fn each_message_of_a_stream_has_its_own_chunk() {
     let (error, messages) = chunks.split_last().expect("chunks");
     assert_eq!(messages, ["{\"result\":{}}\n"; 100]);
     assert!(error.starts_with("{\"error\":") && error.lines().count() == 1, "{error}");
+}
+
+#[test]
+fn another_site_can_only_link_to_pages() {
+    let server = TestServer::open();
+    let status = |headers: &str, verb, path| server.http1_with(headers, verb, path, "").0;
+    let fetch = "Sec-Fetch-Site: cross-site\r\nSec-Fetch-Mode: no-cors\r\n";
+    let navigation = "Sec-Fetch-Site: cross-site\r\nSec-Fetch-Mode: navigate\r\n";
+    let frame = format!("{navigation}Sec-Fetch-Dest: iframe\r\n");
+    let link = format!("{navigation}Sec-Fetch-Dest: document\r\n");
+    let simple = "Origin: http://evil\r\nContent-Type: text/plain\r\n";
+    // It equals the `Host` header, as after DNS rebinding.
+    let rebound = "Origin: http://x\r\n";
+    for headers in [fetch, &frame, &link, simple, rebound] {
+        for (verb, path) in [
+            ("POST", "/v3/kv/put"),
+            ("POST", "/v3beta/auth/enable"),
+            ("OPTIONS", "/v3/kv/put"),
+            ("GET", "/v3/kv/raw/a"),
+            ("GET", "/debug/pprof/profile"),
+            ("POST", "/metrics"),
+        ] {
+            assert_eq!(status(headers, verb, path), 403, "{verb} {path} {headers}");
+        }
+        for path in ["/", "/metrics"] {
+            let expected = if headers == link { 200 } else { 403 };
+            assert_eq!(status(headers, "GET", path), expected, "{path} {headers}");
+        }
+    }
+    assert_eq!(server.count_events(""), 0);
 }

@@ -329,7 +329,7 @@ fn http_endpoints_have_etcds_statuses_and_headers() {
     let (status, head, body) = server.http1("GET", "/health?serializable=true", "");
     assert_eq!(status, 503);
     assert_eq!(body, "{\"health\":\"false\",\"reason\":\"serializable=true\"}");
-    assert!(head.contains("access-control-allow-origin: *"));
+    assert!(!head.contains("access-control"), "{head}");
     let (status, head, body) = server.http1("POST", "/health", "");
     assert_eq!((status, body.as_str()), (405, "Method Not Allowed\n"));
     assert!(head.contains("allow: get"));
@@ -339,9 +339,8 @@ fn http_endpoints_have_etcds_statuses_and_headers() {
     let (status, head, body) = server.http1("POST", "/metrics", "");
     assert_eq!((status, body.as_str()), (200, "up 1\n"));
     assert!(head.contains("text/plain; version=0.0.4"));
-    let (status, head, body) = server.http1("OPTIONS", "/anything", "");
+    let (status, _, body) = server.http1("OPTIONS", "/anything", "");
     assert_eq!((status, body.as_str()), (200, ""));
-    assert!(head.contains("access-control-allow-methods: post, get, options, put, delete"));
     assert_eq!(server.http1("GET", "/debug/vars", "").2, "{}\n");
     assert_eq!(server.http1("POST", PUT, "").0, 404);
 }

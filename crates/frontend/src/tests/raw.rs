@@ -77,7 +77,7 @@ pub(super) fn txn(request: Bytes, heard: &EventLog) -> Response {
     });
     let mut responses = Vec::new();
     if succeeded {
-        let operation = txn.success.into_iter().next().and_then(|op| op.request).expect("one");
+        let operation = txn.success.into_iter().next_back().and_then(|op| op.request).expect("one");
         heard.lock().expect("not poisoned").push(format!("{operation:?}"));
         let response = match operation {
             Operation::RequestPut(_) => Outcome::ResponsePut(pb::PutResponse::default()),
@@ -191,6 +191,47 @@ fn writes_honor_etag_preconditions() {
 }
 
 #[test]
+fn a_header_that_would_change_the_meaning_of_a_write_is_rejected() {
+    let server = TestServer::open();
+    for header in [
+        "Content-Range: bytes 5-9/10",
+        "Range: bytes=0-4",
+        "Content-Encoding: gzip",
+        "Content-Encoding: identity\r\nContent-Encoding: br",
+        "Content-Transfer-Encoding: base64",
+        "If-Unmodified-Since: Sat, 01 Jan 2000 00:00:00 GMT",
+        "If-Range: \"7\"",
+        "X-HTTP-Method-Override: PATCH",
+        "Content-MD5: AAAA",
+        "Content-Digest: sha-256=:AAAA:",
+        "kv-ttl: 5",
+    ] {
+        for verb in ["PUT", "DELETE"] {
+            let (status, _, body) = request(&server, verb, PATH, &format!("{header}\r\n"));
+            assert!(
+                status == 400 && body.contains("unsupported header"),
+                "{verb} {header}: {body}"
+            );
+        }
+    }
+    assert_eq!(request(&server, "GET", PATH, "X-HTTP-Method-Override: DELETE\r\n").0, 400);
+    let encoded = "Connection: close\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n";
+    let response = server.raw(format!("PUT {PATH} HTTP/1.1\r\nHost: x\r\n{encoded}").as_bytes());
+    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
+    assert_eq!(server.count_events("Request"), 0);
+    let harmless = "Content-Encoding: Identity\r\nContent-Type: text/plain\r\nVia: 1.1 proxy\r\n";
+    assert_eq!(request(&server, "PUT", PATH, harmless).0, 204);
+}
+
+#[test]
+fn a_ttl_does_not_begin_before_the_value_has_arrived() {
+    let server = TestServer::open();
+    let broken = "Connection: close\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\nno chunk\r\n";
+    server.raw(format!("PUT {PATH}?ttl=5 HTTP/1.1\r\nHost: x\r\n{broken}").as_bytes());
+    assert_eq!(server.count_events("LeaseGrant"), 0);
+}
+
+#[test]
 fn cross_site_writes_are_rejected() {
     let server = TestServer::open();
     for headers in ["Origin: http://evil\r\n", "Sec-Fetch-Site: cross-site\r\n"] {
@@ -199,5 +240,6 @@ fn cross_site_writes_are_rejected() {
         }
     }
     assert_eq!(server.count_events("Request"), 0);
-    assert_eq!(request(&server, "PUT", PATH, "Origin: http://x\r\n").0, 204, "same origin");
+    let own = "Origin: http://localhost\r\nSec-Fetch-Site: same-origin\r\n";
+    assert_eq!(request(&server, "PUT", PATH, own).0, 204);
 }

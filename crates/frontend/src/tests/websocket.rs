@@ -67,7 +67,7 @@ fn receive(stream: &mut TcpStream) -> (u8, Vec<u8>) {
 #[test]
 fn a_stream_sends_a_message_per_line_until_the_client_closes() {
     let server = TestServer::open();
-    let (mut stream, head) = open(&server, "/v3/lease/keepalive", "Origin: http://x\r\n");
+    let (mut stream, head) = open(&server, "/v3/lease/keepalive", "Origin: https://x\r\n");
     // The example response from RFC 6455.
     assert!(head.contains("sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo=\r\n"), "{head}");
     let response = (TEXT, b"{\"result\":{}}".to_vec());

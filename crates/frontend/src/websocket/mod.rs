@@ -24,7 +24,6 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use cored_api::status::{Code, Status};
 use futures_lite::future::or;
 use http::header::{
     AUTHORIZATION, CONNECTION, HeaderMap, HeaderName, HeaderValue, SEC_WEBSOCKET_ACCEPT,
@@ -45,10 +44,6 @@ use outbox::Outbox;
 
 /// How long to wait for the client's close frame after sending ours.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Browsers do not apply the same-origin policy to WebSockets, so the server must.
-const CROSS_SITE: Status =
-    Status::fixed(Code::PermissionDenied, "cross-site requests must not open a WebSocket");
 
 /// An accepted upgrade request. The connection becomes a WebSocket once the response is sent.
 pub(super) struct Upgrade {
@@ -80,9 +75,6 @@ pub(super) fn accept<C>(
 ) -> Response<Body> {
     if !front.routes.contains_key(path) {
         return json::failed(&json::NOT_FOUND);
-    }
-    if front.config.access.is_cross_site(&parts) {
-        return json::failed(&CROSS_SITE);
     }
     let key = parts.headers.get(SEC_WEBSOCKET_KEY).map_or(&b""[..], HeaderValue::as_bytes);
     let is_key = BASE64_STANDARD.decode(key).is_ok_and(|key| key.len() == 16);
