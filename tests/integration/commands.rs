@@ -46,6 +46,128 @@ fn a_ttl_grants_a_lease_whose_id_works_everywhere() {
     }
 }
 
+/// Sends a request with the body `v` and further header lines to `/v3/kv/raw/`.
+fn raw(server: &Server, verb: &str, path: &str, headers: &str) -> common::http::Response {
+    let mut http = server.http();
+    let head = format!("{verb} /v3/kv/raw/{path} HTTP/1.1\r\nhost: localhost\r\n{headers}");
+    let body = if verb == "PUT" { "content-length: 1\r\n\r\nv" } else { "\r\n" };
+    http.stream.get_mut().write_all((head + body).as_bytes()).expect("it is sent");
+    http.response().expect("a response")
+}
+
+#[test]
+fn refreshing_a_key_leaves_one_lease() {
+    let server = Server::start();
+    std::thread::scope(|scope| {
+        for writer in 0..3 {
+            let server = &server;
+            scope.spawn(move || {
+                for ttl in 600..610 {
+                    assert_eq!(raw(server, "PUT", &format!("a?ttl={ttl}"), "").status, 204);
+                    assert_eq!(raw(server, "GET", "a", "").status, 200);
+                    if writer == 0 {
+                        assert_eq!(ok(server, "put a v --ttl 1h").trim(), "OK");
+                    }
+                }
+            });
+        }
+    });
+    let lease = raw(&server, "GET", "a", "").header("kv-lease").to_owned();
+    assert_eq!(raw(&server, "PUT", "a?ttl=600", "if-match: 1\r\n").status, 412);
+    assert_has(&ok(&server, "lease list"), &["found 1 leases", &lease]);
+    assert_has(&ok(&server, "space"), &["(leases)", "256 B"]);
+
+    assert_eq!(raw(&server, "DELETE", "a", "").status, 204);
+    assert_has(&ok(&server, "lease list"), &["found 0 leases"]);
+}
+
+#[test]
+fn a_new_ttl_spares_the_lease_of_a_client_and_one_that_is_shared() {
+    let server = Server::start();
+    let granted = ok(&server, "lease grant 600");
+    let of_client = granted.split(' ').nth(1).expect("an ID");
+    let writes: [&dyn Fn(); 3] = [
+        &|| assert_eq!(raw(&server, "PUT", "a?ttl=600", "").status, 204),
+        &|| assert_eq!(raw(&server, "DELETE", "a", "").status, 204),
+        &|| assert_has(&ok(&server, "put a v --ttl 600"), &["OK"]),
+    ];
+    for write in writes {
+        ok(&server, &format!("put a v --lease {of_client}"));
+        write();
+        assert_has(&ok(&server, "lease list"), &[of_client]);
+
+        let shared = raw(&server, "PUT", "a?ttl=600", "").header("kv-lease").to_owned();
+        ok(&server, &format!("put other v --lease {shared}"));
+        write();
+        assert_eq!(server.get("other").as_deref(), Some("v"));
+    }
+}
+
+#[test]
+fn a_ttl_needs_only_permission_for_its_key() {
+    let server = Server::start();
+    for line in [
+        "user add root:secret",
+        "user grant-role root root",
+        "user add ann:secret",
+        "role add app",
+        "role grant-permission app readwrite both",
+        "role grant-permission app write blind",
+        "user grant-role ann app",
+        "auth enable",
+    ] {
+        ok(&server, line);
+    }
+    let login = serde_json::json!({"name": "ann", "password": "secret"});
+    let (_, login) = server.call("/v3/auth/authenticate", &login);
+    let token = format!("authorization: {}\r\n", login["token"].as_str().expect("a token"));
+    for (key, status) in [("both", 204), ("both", 204), ("denied", 403)] {
+        assert_eq!(raw(&server, "PUT", &format!("{key}?ttl=600"), &token).status, status);
+        let put = run(&server, &format!("put {key} v --ttl 600 --user ann:secret"));
+        assert_eq!(put.is_ok(), status == 204, "{put:?}");
+    }
+    assert_has(&ok(&server, "lease list --user root:secret"), &["found 1 leases"]);
+    assert!(!raw(&server, "GET", "both", &token).header("kv-ttl").is_empty());
+
+    ok(&server, "put blind v --ttl 600 --user ann:secret");
+    assert_eq!(raw(&server, "PUT", "blind?ttl=600", &token).status, 204);
+    assert_eq!(raw(&server, "DELETE", "blind", &token).status, 204);
+    assert_eq!(raw(&server, "DELETE", "blind", &token).status, 404);
+}
+
+#[test]
+fn the_remaining_ttl_of_a_key_is_shown() {
+    let server = Server::start();
+    ok(&server, "put a v --ttl 1h");
+    let ttl_s: u32 = raw(&server, "GET", "a", "").header("kv-ttl").parse().expect("seconds");
+    assert!((1..=3600).contains(&ttl_s), "{ttl_s}");
+    assert_has(&ok(&server, "lease timetolive --of-key a"), &["TTL(3600s), remaining("]);
+
+    server.put("a", "permanent");
+    for path in ["a", "a?revision=2"] {
+        let headers = raw(&server, "GET", path, "").headers;
+        assert!(headers.iter().all(|(name, _)| name != "kv-ttl"), "{path}");
+    }
+    for (key, why) in [("a", "has no lease"), ("b", "does not exist")] {
+        let error = run(&server, &format!("lease timetolive --of-key {key}")).expect_err(why);
+        assert_has(&error, &[why]);
+    }
+}
+
+#[test]
+fn status_is_available_as_json() {
+    let server = Server::start_with(|command| {
+        command.arg("--quota-backend-bytes=5000000");
+    });
+    let revision = server.put("a", "v");
+    let text = ok(&server, "status -w json --command-timeout=60s");
+    let status: serde_json::Value = serde_json::from_str(&text).expect(&text);
+    assert_eq!(status["revision"], revision);
+    assert_eq!(status["writes_fail"], false);
+    assert_eq!(status["members"][0]["role"], "leader");
+    assert_eq!(status["members"][0]["quota_bytes"], 5_000_000);
+}
+
 #[test]
 fn a_put_with_a_ttl_survives_a_response_that_the_client_rejects() {
     let server = Server::start();
@@ -101,6 +223,72 @@ fn revert_asks_and_overwrites_nothing_that_it_has_not_shown() {
     }
 }
 
+/// Runs a `revert` that must skip a key, and returns its standard output.
+fn partly(server: &Server, line: &str) -> String {
+    let endpoint = format!("--endpoints=127.0.0.1:{}", server.port());
+    let output = ctl::without_timeouts().arg(endpoint).args(line.split(' ')).output().expect(line);
+    assert_has(&String::from_utf8_lossy(&output.stderr), &["not reverted"]);
+    assert_eq!(output.status.code(), Some(1));
+    String::from_utf8(output.stdout).expect("text")
+}
+
+#[test]
+fn revert_undoes_one_revision_and_keeps_later_writes() {
+    let server = Server::start();
+    for key in ["a/1", "a/2", "a/3", "b"] {
+        server.put(key, "good");
+    }
+    let bad = server.put("c", "good") + 1;
+    ok(&server, "del a/ c");
+    server.put("a/2", "later");
+    server.put("a/25", "later");
+    assert_has(&ok(&server, &format!("revert a/1 --undo {bad} --yes")), &["Reverted 1 key "]);
+    let shown = partly(&server, &format!("revert a/ --prefix --undo {bad} --yes"));
+    assert_has(&shown, &["a/2: skip", "a/3: recreate", "Reverted 1 key "]);
+    assert_eq!(server.get("b"), None);
+    partly(&server, &format!("revert --undo {bad} --yes"));
+    let values = ok(&server, "get a c --print-value-only");
+    assert_eq!(
+        values.split_whitespace().collect::<Vec<_>>(),
+        ["good", "later", "later", "good", "good"]
+    );
+
+    let [first, second] = ["bad", "worse"].map(|value| server.put("c", value));
+    partly(&server, &format!("revert --undo {first} --yes"));
+    for revision in [second, first] {
+        ok(&server, &format!("revert --undo {revision} --yes"));
+    }
+    assert_eq!(server.get("c").as_deref(), Some("good"));
+    assert_has(&ok(&server, &format!("revert --undo {first} --yes")), &["Nothing to revert."]);
+    for words in ["--undo 1", "--undo 999", "--to-rev 2", "c", "c --undo 3 --to-rev 2"] {
+        run(&server, &format!("revert --yes {words}")).expect_err(words);
+    }
+}
+
+#[test]
+fn revert_leaves_keys_with_leases_to_their_clients() {
+    let server = Server::start();
+    ok(&server, "put a/released 1 --ttl 10m");
+    let good = server.put("a/setting", "good");
+    server.put("a/setting", "bad");
+    ok(&server, "put a/held 1 --ttl 10m");
+    ok(&server, "del a/released");
+    let revert = format!("revert a/ --prefix --to-rev {good} --yes");
+    assert_has(&partly(&server, &revert), &["a/held: skip", "a/released: skip", "Reverted 1 key "]);
+    partly(&server, &format!("revert --undo {} --yes", good + 2));
+    assert!(server.get("a/held").is_some() && server.get("a/released").is_none());
+    ok(&server, &format!("{revert} --include-leased"));
+    assert!(server.get("a/held").is_none() && server.get("a/released").is_some());
+}
+
+#[test]
+fn stored_bytes_do_not_pose_as_lines_of_the_history() {
+    let server = Server::start();
+    server.put("a/1 deleted\r", "1\nrevision 9: a/2 deleted");
+    let expected = "revision 2: \"a/1 deleted\\r\" version 1\n  1\n  revision 9: a/2 deleted";
+    assert_eq!(ok(&server, "history --prefix a/").trim_end(), expected);
+}
+
 #[test]
 fn revert_lets_no_key_outlive_its_lease() {
     let server = Server::start();
@@ -113,7 +301,7 @@ fn revert_lets_no_key_outlive_its_lease() {
     ok(&server, &format!("lease revoke {gone}"));
     let error = run(&server, "revert a/gone --rev 3 --yes").expect_err("its only key is skipped");
     assert_has(&error, &["not reverted"]);
-    let shown = ok(&server, "revert a/ --prefix --to-rev 3 --yes");
+    let shown = partly(&server, "revert a/ --prefix --to-rev 3 --yes --include-leased");
     assert_has(&shown, &["a/gone: skip", &gone, &kept, "Reverted 1 key "]);
     assert_eq!(server.get("a/gone"), None);
     assert_has(&ok(&server, &format!("lease timetolive {kept} --keys")), &["a/kept"]);

@@ -60,8 +60,8 @@ impl History {
                 return format!("revision {revision}: {key}deleted\n");
             }
             let version = pair.version;
-            let value = readable::readable(&pair.value);
-            format!("revision {revision}: {key}version {version}\n{value}\n")
+            let value = readable::indented(&readable::readable(&pair.value));
+            format!("revision {revision}: {key}version {version}\n{value}")
         })
     }
 }

@@ -9,16 +9,16 @@ use bytes::Bytes;
 use clap::Args;
 use cored_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use cored_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
-    LeaseRevokeRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse,
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse,
 };
 use cored_store::types::prefix_end;
 
-use crate::client::{Client, Error, RANGE_STREAM, Response as _};
+use crate::client::{Client, RANGE_STREAM, Response as _};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
-use crate::go;
 use crate::print::{Format, Outcome, Printer};
+use crate::{go, ttl};
 
 /// An unbounded range limit: the first key as `key`, or no upper bound as `range_end`.
 pub const OPEN: &[u8] = b"\0";
@@ -195,7 +195,8 @@ pub struct Put {
     /// Lease to attach the key to, in hexadecimal.
     #[arg(long, default_value = "0", hide_default_value = true, value_name = "ID")]
     lease: String,
-    /// Delete the key after this time, such as 30s, by attaching it to a new lease.
+    /// Delete the key after this time, such as 30s, by attaching it to a new lease, which
+    /// replaces that of the previous TTL.
     #[arg(long, value_parser = go::parse_ttl, value_name = "DURATION", conflicts_with_all = ["lease", "ignore_lease"])]
     ttl: Option<i64>,
     /// Print the previous key and value.
@@ -212,18 +213,13 @@ pub struct Put {
 impl Put {
     pub async fn run(mut self, context: Context) -> Outcome {
         let ttl_s = self.ttl.take();
-        let mut request = self.request()?;
+        let request = self.request()?;
         let client = context.client()?;
-        if let Some(ttl) = ttl_s {
-            request.lease = client.call(&LeaseGrantRequest { ttl, id: 0 }).await?.id;
-        }
-        let response = client.call(&request).await;
-        // After any other error the key may have been written, and a revocation would delete it.
-        if ttl_s.is_some() && response.as_ref().is_err_and(Error::had_no_effect) {
-            // If this fails, the empty lease expires.
-            let _ = client.call(&LeaseRevokeRequest { id: request.lease }).await;
-        }
-        put(&context.out, &response?)
+        let response = match ttl_s {
+            Some(ttl_s) => ttl::put(&client, request, ttl_s).await?,
+            None => client.call(&request).await?,
+        };
+        put(&context.out, &response)
     }
 
     pub fn request(&self) -> Result<PutRequest, Failure> {

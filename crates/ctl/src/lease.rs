@@ -1,12 +1,15 @@
 //! `lease`, and the session that keeps a lease alive for `lock` and `elect`.
 
+use std::ffi::{OsStr, OsString};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Subcommand;
 use cored_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
+    ResponseHeader,
 };
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -39,6 +42,9 @@ pub enum Lease {
         /// Lease ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<String>,
+        /// Show the lease of this key, instead of an ID.
+        #[arg(long, value_name = "KEY", conflicts_with = "words")]
+        of_key: Option<OsString>,
         /// Also show the attached keys.
         #[arg(long)]
         keys: bool,
@@ -85,7 +91,12 @@ impl Lease {
                 })?;
                 out.done(&format!("lease {id:016x} revoked"), &revoked)
             }
-            Lease::Timetolive { words, keys } => {
+            Lease::Timetolive { of_key: Some(key), keys, .. } => {
+                let client = context.client()?;
+                let request = LeaseTimeToLiveRequest { id: lease_of(&client, &key).await?, keys };
+                time_to_live(out, &client.call(&request).await?, keys)
+            }
+            Lease::Timetolive { words, of_key: None, keys } => {
                 let id =
                     id(exactly(&words, "lease timetolive command needs lease ID as argument")?)?;
                 let request = LeaseTimeToLiveRequest { id, keys };
@@ -118,6 +129,20 @@ impl Lease {
                 keep_alive(out, &Rc::new(context.client()?), id, once).await
             }
         }
+    }
+}
+
+async fn lease_of(client: &Client, key: &OsStr) -> Result<i64, Failure> {
+    let key = Bytes::copy_from_slice(key.as_encoded_bytes());
+    let name = go::quoted(&key);
+    // With `keys_only`, etcd omits the lease.
+    let found = client.call(&RangeRequest { key, ..RangeRequest::default() }).await?;
+    match found.kvs.first() {
+        None => Err(Failure::new(Code::Error, format!("the key {name} does not exist"))),
+        Some(kv) if kv.lease == 0 => {
+            Err(Failure::new(Code::Error, format!("the key {name} has no lease")))
+        }
+        Some(kv) => Ok(kv.lease),
     }
 }
 

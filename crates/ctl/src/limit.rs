@@ -101,7 +101,7 @@ impl LimitCommand {
             .call(&LimitSetRequest { limits: changes.into_iter().map(limit).collect() })
             .await?;
         let shown =
-            if subject.default_user { "the default user".into() } else { readable::key(&name) };
+            if subject.default_user { "the default user".into() } else { readable::word(&name) };
         out.lines_or_message([format!("Limits of {shown} {done}")], &response)
     }
 }
@@ -114,7 +114,7 @@ fn row(limit: &Limit) -> Vec<String> {
     let used = show(kind, limit.used as f64);
     vec![
         if PREFIX_KINDS.contains(&kind) { "prefix" } else { "user" }.to_owned(),
-        if is_default { "(default)".to_owned() } else { readable::key(&limit.subject) },
+        if is_default { "(default)".to_owned() } else { readable::word(&limit.subject) },
         tenants::name(kind).to_owned(),
         if is_rate { max + "/s" } else { max },
         if is_rate { used + " in total" } else { used },

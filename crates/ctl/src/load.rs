@@ -14,7 +14,7 @@ use crate::endpoint::endpoints;
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::print::{Format, Outcome, size, table};
-use crate::{go, kv};
+use crate::{go, kv, readable};
 
 /// Shows the keys with the most reads and writes per second over roughly the last minute.
 ///
@@ -144,11 +144,11 @@ pub fn waits(request: &Value) -> Vec<(&str, f64)> {
 }
 
 fn slow_row(request: &Value) -> Vec<String> {
-    let text = |name: &str| request[name].as_str().unwrap_or_default().to_owned();
+    let text = |name: &str| readable::one_line(request[name].as_str().unwrap_or_default());
     let mut places: Vec<String> =
         waits(request).iter().map(|(cause, ms)| format!("{cause} {}", time(*ms))).collect();
     if let Some(error) = request["error"].as_str() {
-        places.push(error.to_owned());
+        places.push(readable::one_line(error));
     }
     let moment = timestamp(request["time_ms"].as_u64().unwrap_or(0).saturating_mul(1000));
     let bytes = number(&request["request_bytes"]).max(number(&request["answer_bytes"]));
@@ -159,7 +159,7 @@ fn slow_row(request: &Value) -> Vec<String> {
         if text("key").is_empty() { String::new() } else { span(request) },
         size(bytes as u64),
         text("client"),
-        text("user"),
+        readable::word(request["user"].as_str().unwrap_or_default().as_bytes()),
         places.join(", "),
     ]
 }
@@ -268,5 +268,7 @@ mod tests {
             "disk 1.20 s, core 50.5 ms, etcdserver: request timed out",
         ];
         assert_eq!(slow_row(&request), expected);
+        let forged = json!({"method": "a\nb", "user": "a\rb", "error": "a\n\u{202e}b"});
+        assert!(!slow_row(&forged).concat().contains(['\n', '\r', '\u{202e}']));
     }
 }

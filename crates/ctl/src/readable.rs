@@ -1,5 +1,8 @@
 //! Human-readable output: values as text, indented JSON or hexadecimal, and line diffs between two
 //! values.
+//!
+//! Any client can choose a key or a value, so neither may pose as the text around it. A key is one
+//! word or is quoted. The lines of a value are indented or marked. Invisible characters are escaped.
 
 use std::io::IsTerminal as _;
 use std::sync::OnceLock;
@@ -43,52 +46,111 @@ pub fn paint(colour: Colour, text: &str) -> String {
     }
 }
 
-/// Formats a key and its value on separate lines.
+/// Formats a key and its value on separate lines. A value with several lines is indented.
 pub fn pair(kv: &KeyValue, is_value_only: bool) -> String {
     let value = readable(&kv.value);
-    if is_value_only { format!("{value}\n") } else { format!("{}\n{value}\n", key(&kv.key)) }
+    if is_value_only {
+        return value + "\n";
+    }
+    let value = if value.contains('\n') { indented(&value) } else { value + "\n" };
+    format!("{}\n{value}", key(&kv.key))
 }
 
-/// Formats a key on one line.
+/// Formats a key as a coloured [`word`].
 pub fn key(key: &[u8]) -> String {
-    match text(key) {
-        Some(text) if !text.contains('\n') => paint(Colour::Cyan, text),
-        _ => paint(Colour::Cyan, &go::quoted(key)),
+    paint(Colour::Cyan, &word(key))
+}
+
+/// Formats a key or a name, in quotes unless it is one plain word. Parentheses are reserved for
+/// placeholders such as `(default)`.
+pub fn word(bytes: &[u8]) -> String {
+    let is_plain = |c: char| is_printable(c) && !matches!(c, ' ' | '"' | '\\' | '(');
+    match std::str::from_utf8(bytes) {
+        Ok(text) if text.chars().all(is_plain) => text.to_owned(),
+        _ => go::quoted(bytes),
     }
 }
 
-/// Formats a value as text, indented JSON or hexadecimal.
+/// Formats a value as text or indented JSON, or else quoted or in hexadecimal, with its size.
 pub fn readable(value: &[u8]) -> String {
-    let Some(text) = text(value) else {
+    let size = value.len();
+    let Ok(text) = std::str::from_utf8(value) else {
         let hex: String = value.iter().map(|byte| format!("{byte:02x}")).collect();
-        return format!("{hex} ({} bytes)", value.len());
+        return format!("{hex} ({size} bytes)");
     };
-    // Leave JSON scalars unchanged.
-    if text.trim_start().starts_with(['{', '['])
-        && let Ok(json @ (Value::Object(_) | Value::Array(_))) = serde_json::from_str(text)
-    {
-        return format!("{json:#}");
+    let is_plain = |c: char| is_printable(c) || matches!(c, '\n' | '\t');
+    // Text with this ending would pose as the encoding of another value.
+    if !text.chars().all(is_plain) || text.ends_with(" bytes)") {
+        return format!("{} ({size} bytes)", go::quoted(text));
     }
-    text.to_owned()
+    expand_json(text).unwrap_or_else(|| text.to_owned())
 }
 
-/// Returns the bytes as text if they are UTF-8 without terminal control characters.
-fn text(bytes: &[u8]) -> Option<&str> {
-    let is_plain = |c: char| !c.is_control() || matches!(c, '\n' | '\t' | '\r');
-    std::str::from_utf8(bytes).ok().filter(|text| text.chars().all(is_plain))
+/// Puts each item of compact JSON on its own line. Returns `None` for any other text, including JSON
+/// that has its own layout.
+///
+/// This only inserts white space. Printing a parsed value would round numbers, rewrite escapes and
+/// drop duplicate fields.
+fn expand_json(text: &str) -> Option<String> {
+    if !text.starts_with(['{', '[']) || serde_json::from_str::<Value>(text).is_err() {
+        return None;
+    }
+    let new_line = |depth: usize| format!("\n{}", "  ".repeat(depth));
+    let mut out = String::new();
+    let mut depth = 0;
+    let mut is_in_string = false;
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        if !is_in_string && matches!(c, '}' | ']') {
+            depth -= 1;
+            out += &new_line(depth);
+        }
+        out.push(c);
+        match c {
+            '"' => is_in_string = !is_in_string,
+            '\\' => out.extend(chars.next()),
+            _ if is_in_string => {}
+            '{' | '[' if matches!(chars.peek(), Some('}' | ']')) => out.extend(chars.next()),
+            '{' | '[' => {
+                depth += 1;
+                out += &new_line(depth);
+            }
+            ',' => out += &new_line(depth),
+            ':' => out.push(' '),
+            ' ' | '\t' | '\n' if depth > 0 => return None,
+            _ => {}
+        }
+    }
+    Some(out)
 }
 
-/// Escapes terminal control characters, in Go's syntax.
+/// Indents and terminates each line, so that none can pose as a headline.
+pub fn indented(text: &str) -> String {
+    text.split('\n').map(|line| format!("  {line}\n")).collect()
+}
+
+/// False for control characters and for invisible ones, such as those that reverse the text.
+fn is_printable(c: char) -> bool {
+    if c.is_ascii() { !c.is_control() } else { go::quoted(c.to_string()).contains(c) }
+}
+
+/// Escapes unprintable characters other than line feeds and tabs, in Go's syntax.
 pub fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
             '\n' | '\t' => plain.push(c),
+            c if is_printable(c) => plain.push(c),
             c if c.is_control() => plain += &format!("\\x{:02x}", u32::from(c)),
-            c => plain.push(c),
+            c => plain += go::quoted(c.to_string()).trim_matches('"'),
         }
     }
     plain
+}
+
+/// Like [`plain`], for text that must stay on its line.
+pub fn one_line(text: &str) -> String {
+    plain(text).replace('\n', "\\n").replace('\t', "\\t")
 }
 
 /// Formats an event as a headline and a diff.
@@ -109,7 +171,7 @@ pub fn change(event: &Event) -> String {
 /// Formats a line diff with `-` and `+` markers and context.
 pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
     let mut texts = [old, new].map(|value| value.map(readable));
-    // Indenting JSON drops spaces, duplicate fields and the last digits of long numbers.
+    // Compact JSON looks like the same JSON that was stored with indentation.
     if texts[0] == texts[1] && old != new {
         texts = [old, new].map(|value| value.map(go::quoted));
     }
@@ -126,7 +188,7 @@ pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
         let is_near = (at.saturating_sub(CONTEXT_LINES)..=at + CONTEXT_LINES).any(is_changed);
         if !is_near {
             if !std::mem::replace(&mut is_left_out, true) {
-                out += "  …\n";
+                out += "… unchanged\n";
             }
             continue;
         }
@@ -152,8 +214,38 @@ mod tests {
         assert_eq!(readable(b"{\"a\":[1]}"), "{\n  \"a\": [\n    1\n  ]\n}");
         assert_eq!(readable(b"{not json"), "{not json");
         assert_eq!(readable(b"17"), "17");
-        assert_eq!(readable(b"\x1b[31m"), "1b5b33316d (5 bytes)");
         assert_eq!(readable(b"\xff\0"), "ff00 (2 bytes)");
+    }
+
+    #[test]
+    fn json_keeps_every_token() {
+        let stored = r#"{"n":100000000000000000001,"n":1.10,"\u0061":"\\\",: {","e":[{},[]]}"#;
+        let shown = r#"{
+  "n": 100000000000000000001,
+  "n": 1.10,
+  "\u0061": "\\\",: {",
+  "e": [
+    {},
+    []
+  ]
+}"#;
+        assert_eq!(readable(stored.as_bytes()), shown);
+        assert_eq!(readable(b"[1]\n"), "[\n  1\n]\n");
+        assert_eq!(readable(b"{\"a\":  1}"), "{\"a\":  1}");
+    }
+
+    #[test]
+    fn stored_bytes_cannot_pose_as_other_text() {
+        assert_eq!(word("app/é:1".as_bytes()), "app/é:1");
+        for key in ["a\rb", "a\nb", "a\tb", "a\u{202e}b", "a deleted", "\"a\"", "(default)"] {
+            assert_eq!(word(key.as_bytes()), go::quoted(key));
+        }
+        assert_eq!(readable(b"a\r\x1b[31m"), r#""a\r\x1b[31m" (7 bytes)"#);
+        assert_eq!(readable("[\"\u{202e}\"]".as_bytes()), r#""[\"\u202e\"]" (7 bytes)"#);
+        assert_eq!(readable(b"ff00 (2 bytes)"), r#""ff00 (2 bytes)" (14 bytes)"#);
+        assert_eq!(one_line("a\n\u{2028}\u{202e}b"), r"a\n\u2028\u202eb");
+        let kv = KeyValue { key: "a".into(), value: "1\nDELETE\nb".into(), ..<_>::default() };
+        assert!(pair(&kv, false).ends_with("\n  1\n  DELETE\n  b\n"));
     }
 
     #[test]
@@ -167,11 +259,11 @@ mod tests {
     #[test]
     fn changed_lines_are_marked() {
         let (old, new) = (b"1\n2\n3\n4\n5\n6\n7\n8", b"1\n2\n3\n4\n5\nsix\n7\n8");
-        assert_eq!(compared(Some(old), Some(new)), "  …\n  4\n  5\n- 6\n+ six\n  7\n  8\n");
+        assert_eq!(compared(Some(old), Some(new)), "… unchanged\n  4\n  5\n- 6\n+ six\n  7\n  8\n");
         assert_eq!(compared(Some(b"a\nb\nc"), Some(b"b\nc\nd")), "- a\n  b\n  c\n+ d\n");
         assert_eq!(compared(None, Some(b"{\"a\":1}")), "+ {\n+   \"a\": 1\n+ }\n");
         assert_eq!(compared(Some(b"a"), None), "- a\n");
-        assert_eq!(compared(Some(b"[1]"), Some(b"[ 1]")), "- \"[1]\"\n+ \"[ 1]\"\n");
+        assert_eq!(compared(Some(b"[1]"), Some(b"[\n  1\n]")), "- \"[1]\"\n+ \"[\\n  1\\n]\"\n");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `revert`: writes keys back to their state at an earlier revision.
+//! `revert`: writes keys back to their state at an earlier revision, or undoes one revision.
 //!
 //! It keeps the whole difference in memory, so that a compaction cannot stop it halfway. Each write
 //! is conditional on the version that was shown. Nothing is stored between runs: a key that has its
@@ -13,7 +13,8 @@ use clap::Args;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request;
 use cored_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest,
 };
 use cored_proto::mvccpb::KeyValue;
 
@@ -27,25 +28,46 @@ use crate::{go, kv, readable, terminal};
 /// The default of a server's `--max-txn-ops`.
 const BATCH_KEYS_MAX: usize = 128;
 
-/// Undoes all changes to a key after a revision, which `history` helps to find.
+/// Undoes one revision, or all changes after a revision. `history` helps to find it.
 ///
 /// It shows the difference, asks, and writes new revisions, so watchers see them. It stops at a key
-/// that has changed since it was shown, and can be repeated. A key gets its old lease back, and is
-/// skipped if that lease no longer exists.
+/// that has changed since it was shown, and can be repeated. It skips keys that have or had a lease.
+/// The exit code is 0 only if everything was reverted.
 #[derive(Args, Debug)]
 pub struct Revert {
-    /// The key.
-    #[arg(value_name = "KEY")]
-    word: OsString,
+    /// The key. With --undo, the default is all keys.
+    #[arg(value_name = "KEY", required_unless_present = "undo")]
+    word: Option<OsString>,
     /// Revert all keys with the prefix KEY. Those that were created later are deleted.
-    #[arg(long)]
+    #[arg(long, requires = "word")]
     prefix: bool,
-    /// The last revision before the mistake.
-    #[arg(long, alias = "rev", value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
-    to_rev: i64,
+    /// Undo what this revision did. Keys that have changed again since are skipped.
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(2..))]
+    undo: Option<i64>,
+    /// Undo all changes after this revision.
+    #[arg(long, alias = "rev", value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..),
+        required_unless_present = "undo", conflicts_with = "undo")]
+    to_rev: Option<i64>,
+    /// Also revert keys that have or had a lease, unless the old lease is gone. Their clients are not
+    /// told, so a lock can get two holders.
+    #[arg(long)]
+    include_leased: bool,
     /// Do not ask for confirmation.
     #[arg(long, short)]
     yes: bool,
+}
+
+#[derive(Default)]
+struct Plan {
+    writes: Vec<Undo>,
+    /// The number of keys that differ, but are left alone.
+    skipped: usize,
+}
+
+/// The keys that one revision changed, and whether each existed afterwards.
+struct Mistake {
+    revision: i64,
+    keys: BTreeMap<Bytes, bool>,
 }
 
 /// A write, and the condition that its key is still as it was shown.
@@ -61,60 +83,89 @@ impl Revert {
             return Err(out.unsupported());
         }
         let client = context.client()?;
-        let plan = self.plan(&client, out).await?;
-        if plan.is_empty() {
+        let Plan { writes, skipped } = self.plan(&client, out).await?;
+        let target = self.target();
+        if !writes.is_empty() {
+            out.flush()?;
+            let what = format!("{} to revision {target}", keys(writes.len()));
+            terminal::confirm(self.yes, &format!("Revert {what}?"))?;
+            let revision = write(&client, &writes).await?;
+            out.line(format_args!("Reverted {what}. The revision is now {revision}."))?;
+        } else if skipped == 0 {
+            let is_one_key = self.word.is_some() && !self.prefix;
             let hint =
-                if self.prefix { "" } else { " --prefix includes the keys that start with it." };
-            return out.line(format_args!("Nothing to revert.{hint}"));
+                if is_one_key { " --prefix includes the keys that start with it." } else { "" };
+            out.line(format_args!("Nothing to revert.{hint}"))?;
         }
-        out.flush()?;
-        let what = format!("{} to revision {}", keys(plan.len()), self.to_rev);
-        terminal::confirm(self.yes, &format!("Revert {what}?"))?;
-        let revision = write(&client, &plan).await?;
-        out.line(format_args!("Reverted {what}. The revision is now {revision}."))
+        if skipped > 0 {
+            return Err(Failure::Rejected(format!(
+                "{} skipped and not reverted. `get --rev {target}` reads the old values",
+                keys(skipped)
+            )));
+        }
+        Ok(())
+    }
+
+    /// The revision whose state the keys get back.
+    fn target(&self) -> i64 {
+        match self.undo {
+            Some(revision) => revision - 1,
+            None => self.to_rev.expect("it is required without --undo"),
+        }
     }
 
     /// Prints the difference, and returns the writes that undo it.
-    async fn plan(&self, client: &Client, out: &Printer) -> Result<Vec<Undo>, Failure> {
-        let span = kv::key_or_prefix(&self.word, self.prefix);
-        let olds = Pages::new(client, span.clone(), self.to_rev, false);
+    async fn plan(&self, client: &Client, out: &Printer) -> Result<Plan, Failure> {
+        let explain = |error| self.explain(error);
+        let mut plan = Plan::default();
+        let mut span = match &self.word {
+            Some(word) => kv::key_or_prefix(word, self.prefix),
+            None => kv::prefix(Bytes::new()),
+        };
+        let mut mistake = None;
+        if let Some(revision) = self.undo {
+            let found = Mistake::read(client, span.clone(), revision).await.map_err(explain)?;
+            let Some(narrower) = found.span() else { return Ok(plan) };
+            span = narrower;
+            mistake = Some(found);
+        }
+        let olds = Pages::new(client, span.clone(), self.target(), false);
         let news = Pages::new(client, span, 0, false);
         let mut differences = Differences { olds, news };
         // Whether each lease still exists. 0 stands for none.
         let mut leases = BTreeMap::from([(0, true)]);
-        let mut plan = Vec::new();
-        let mut skipped = 0;
-        while let Some(difference) = differences.next().await.map_err(|it| self.explain(it))? {
+        while let Some(difference) = differences.next().await.map_err(explain)? {
             let Difference { key, old, new } = &difference;
-            let id = lease(old);
-            if value(old) == value(new) && id == lease(new) {
+            if is_same(old, new) {
                 continue;
             }
+            let is_superseded = match &mistake {
+                Some(mistake) if !mistake.keys.contains_key(key) => continue,
+                Some(mistake) => !mistake.is_current(client, key, new).await.map_err(explain)?,
+                None => false,
+            };
+            let id = lease(old);
             if let Entry::Vacant(entry) = leases.entry(id) {
                 let found = client.call(&LeaseTimeToLiveRequest { id, keys: false }).await?;
                 entry.insert(found.ttl >= 0);
             }
             let key = readable::key(key);
-            let text = if leases[&id] {
-                plan.push(Undo::of(&difference));
-                let lines = readable::compared(value(new), value(old));
-                format!("{key}: {}\n{lines}", describe(&difference))
+            let why = if is_superseded {
+                "a later revision has changed it".to_owned()
+            } else if !leases[&id] {
+                format!("its lease {id:016x} has expired or was revoked")
+            } else if lease(new) != 0 && !self.include_leased {
+                format!("it has the live lease {:016x}. See --include-leased", lease(new))
+            } else if id != 0 && !self.include_leased {
+                format!("it had the live lease {id:016x}. See --include-leased")
             } else {
-                skipped += 1;
-                format!("{key}: skip, because its lease {id:016x} has expired or was revoked\n")
+                plan.writes.push(Undo::of(&difference));
+                let lines = readable::compared(value(new), value(old));
+                out.bytes(format!("{key}: {}\n{lines}", describe(&difference)).as_bytes())?;
+                continue;
             };
-            out.bytes(text.as_bytes())?;
-        }
-        if skipped > 0 {
-            let skipped = keys(skipped);
-            let revision = self.to_rev;
-            out.line(format_args!(
-                "Skipping {skipped}, which `get --rev {revision}` can still read."
-            ))?;
-            if !self.prefix {
-                out.flush()?;
-                return Err(Failure::Rejected("the key was not reverted".to_owned()));
-            }
+            plan.skipped += 1;
+            out.bytes(format!("{key}: skip, because {why}\n").as_bytes())?;
         }
         Ok(plan)
     }
@@ -123,12 +174,49 @@ impl Revert {
         if !error.is_compacted() {
             return error.into();
         }
-        let revision = self.to_rev;
+        let revision = self.target();
         Failure::Rejected(format!(
             "revision {revision} has been compacted, and nothing was changed. If you keep an \
              archive, `coredctl snapshot restore --archive DIR --revision {revision}` restores it \
              into a new directory"
         ))
+    }
+}
+
+impl Mistake {
+    async fn read(client: &Client, span: (Bytes, Bytes), revision: i64) -> Result<Mistake, Error> {
+        let olds = Pages::new(client, span.clone(), revision - 1, true);
+        let news = Pages::new(client, span, revision, true);
+        let mut differences = Differences { olds, news };
+        let mut keys = BTreeMap::new();
+        while let Some(Difference { key, new, .. }) = differences.next().await? {
+            keys.insert(Bytes::copy_from_slice(&key), new.is_some());
+        }
+        Ok(Mistake { revision, keys })
+    }
+
+    /// The smallest range with all its keys, so that few other values are read. `None` without keys.
+    fn span(&self) -> Option<(Bytes, Bytes)> {
+        let (first, _) = self.keys.first_key_value()?;
+        let (last, _) = self.keys.last_key_value()?;
+        let end = if first == last { Bytes::new() } else { [&last[..], b"\0"].concat().into() };
+        Some((first.clone(), end))
+    }
+
+    /// Whether one of its keys is `now` as the revision left it. This compares values and not
+    /// revisions, so that several revisions of a key can be undone, latest first.
+    async fn is_current(
+        &self,
+        client: &Client,
+        key: &Bytes,
+        now: &Option<KeyValue>,
+    ) -> Result<bool, Error> {
+        let Some(kv) = now else { return Ok(!self.keys[key]) };
+        if kv.mod_revision == self.revision {
+            return Ok(true);
+        }
+        let request = RangeRequest { key: key.clone(), revision: self.revision, ..<_>::default() };
+        Ok(is_same(&client.call(&request).await?.kvs.pop(), now))
     }
 }
 
@@ -213,6 +301,10 @@ fn describe(Difference { old, new, .. }: &Difference) -> String {
         (0, current) => format!("{action}, and detach from lease {current:016x}"),
         (earlier, _) => format!("{action}, with its old lease {earlier:016x}"),
     }
+}
+
+fn is_same(a: &Option<KeyValue>, b: &Option<KeyValue>) -> bool {
+    value(a) == value(b) && lease(a) == lease(b)
 }
 
 fn value(kv: &Option<KeyValue>) -> Option<&[u8]> {

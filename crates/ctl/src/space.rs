@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::rc::Rc;
 
 use clap::Args;
+use cored_proto::etcdserverpb::LeaseLeasesRequest;
 use cored_proto::mvccpb::KeyValue;
 
 use crate::event::is_delete;
@@ -14,10 +15,14 @@ use crate::paging::Pages;
 use crate::print::{Outcome, size};
 use crate::{go, kv};
 
+/// What the quota counts for each lease.
+const LEASE_BYTES: u64 = 256;
+
 /// Shows storage use by key prefix.
 ///
 /// Keys are grouped by their next /-separated segment after PREFIX. HISTORY counts the versions
-/// that a compaction would remove. Reads all matching data once, page by page.
+/// that a compaction would remove. Without PREFIX, a last row shows the leases, which also count
+/// toward the quota. Reads all matching data once, page by page.
 #[derive(Args, Debug)]
 pub struct Space {
     /// Show only keys with this prefix.
@@ -57,7 +62,14 @@ impl Space {
             let name = if name.is_empty() { "(others)".into() } else { go::quoted(name) };
             vec![name, sum.keys.to_string(), size(sum.live), size(sum.history)]
         };
-        let rows: Vec<_> = sums.iter().map(row).collect();
+        let mut rows: Vec<_> = sums.iter().map(row).collect();
+        if prefix.is_empty() {
+            let leases = client.call(&LeaseLeasesRequest {}).await?.leases.len() as u64;
+            if leases > 0 {
+                let live = size(leases * LEASE_BYTES);
+                rows.push(vec!["(leases)".into(), leases.to_string(), live, size(0)]);
+            }
+        }
         context.out.table(&["PREFIX", "KEYS", "LIVE", "HISTORY"], &rows)
     }
 }

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use cored_proto::etcdserverpb::StatusResponse;
+use serde_json::{Value, json};
 
 use super::verdict::{Facts, Verdict, verdict};
 use super::{Depth, MemberReport, collect, links, machine};
@@ -14,14 +15,14 @@ const COLUMNS: usize = 80;
 
 /// Shows the whole cluster on one screen: members, leader, lag, size, conditions and latest backup.
 ///
-/// Lag is in revisions. The exit code is 1 if writes fail.
+/// Lag is in revisions, and the size is what counts toward the quota. The exit code is 1 if writes fail.
 #[derive(Args, Debug)]
 pub struct Status {}
 
 impl Status {
     pub async fn run(self, context: Context) -> Outcome {
         let out = &context.out;
-        if !matches!(out.format(), Format::Simple | Format::Table) {
+        if !matches!(out.format(), Format::Simple | Format::Table | Format::Json) {
             return Err(out.unsupported());
         }
         let mut settings = context.settings()?;
@@ -36,15 +37,27 @@ impl Status {
             verdict(&facts, &links(&facts, &members), &[], machine::seconds());
 
         let headers = found.iter().filter_map(|it| it.status.as_ref()?.header);
-        if let Some(latest) = headers.max_by_key(|header| header.revision) {
-            let revision = latest.revision;
-            out.line(format_args!("Cluster {:x} at revision {revision}\n", latest.cluster_id))?;
-            let mut rows =
-                vec![["MEMBER", "ID", "ROLE", "LAG", "SIZE", "RELEASE"].map(String::from)];
-            rows.extend(found.iter().map(|member| row(member, revision)));
-            out.line(table(&rows))?;
+        let latest = headers.max_by_key(|header| header.revision);
+        let revision = latest.map_or(0, |header| header.revision);
+        if out.format() == Format::Json {
+            let members: Vec<_> = found.iter().map(|member| as_json(member, revision)).collect();
+            out.json(&json!({
+                "cluster_id": latest.map(|header| format!("{:x}", header.cluster_id)),
+                "revision": latest.map(|header| header.revision),
+                "writes_fail": do_writes_fail,
+                "members": members,
+                "findings": lines,
+            }))?;
+        } else {
+            if let Some(latest) = latest {
+                out.line(format_args!("Cluster {:x} at revision {revision}\n", latest.cluster_id))?;
+                let mut rows =
+                    vec![["MEMBER", "ID", "ROLE", "LAG", "SIZE", "RELEASE"].map(String::from)];
+                rows.extend(found.iter().map(|member| row(member, revision)));
+                out.line(table(&rows))?;
+            }
+            out.lines(lines.iter().map(|line| list_item(line)))?;
         }
-        out.lines(lines.iter().map(|line| list_item(line)))?;
         if do_writes_fail { Err(Failure::AlreadyPrinted) } else { Ok(()) }
     }
 }
@@ -67,21 +80,52 @@ fn check_one_cluster(found: &[MemberReport]) -> Outcome {
     Ok(())
 }
 
-fn row(MemberReport { facts, status, .. }: &MemberReport, latest_revision: i64) -> [String; 6] {
-    let Facts { name, id, release, .. } = facts;
-    // Several members may advertise one URL.
-    let is_own = |status: &&StatusResponse| format!("{:x}", status.header().member_id) == *id;
-    let Some(status) = status.as_ref().filter(is_own) else {
+fn row(member: &MemberReport, latest_revision: i64) -> [String; 6] {
+    let Facts { name, id, release, .. } = &member.facts;
+    let Some(status) = own_status(member) else {
         return [name.as_str(), id, "unknown", "–", "–", "–"].map(String::from);
     };
-    let role = match status.leader {
+    let lag = (latest_revision - status.header().revision).to_string();
+    [name.as_str(), id, role(status), &lag, &size(size_bytes(status)), release].map(String::from)
+}
+
+/// What a member has not reported is null.
+fn as_json(member: &MemberReport, latest_revision: i64) -> Value {
+    let Facts { name, id, endpoint, release, conditions, .. } = &member.facts;
+    let status = own_status(member);
+    // etcd's errors have no names.
+    let names = conditions.iter().map(|it| &it.name).filter(|name| !name.is_empty());
+    json!({
+        "name": name,
+        "id": id,
+        "endpoint": endpoint,
+        "role": status.map_or("unknown", role),
+        "lag": status.map(|status| latest_revision - status.header().revision),
+        "size_bytes": status.map(size_bytes),
+        "quota_bytes": status.map(|status| status.db_size_quota).filter(|bytes| *bytes > 0),
+        "release": status.map(|_| release),
+        "conditions": names.collect::<Vec<_>>(),
+    })
+}
+
+/// Several members may advertise one URL, so the response there may be another's.
+fn own_status(MemberReport { facts, status, .. }: &MemberReport) -> Option<&StatusResponse> {
+    status.as_ref().filter(|status| format!("{:x}", status.header().member_id) == facts.id)
+}
+
+fn role(status: &StatusResponse) -> &'static str {
+    match status.leader {
         _ if status.is_learner => "learner",
         0 => "no leader",
         leader if leader == status.header().member_id => "leader",
         _ => "follower",
-    };
-    let lag = (latest_revision - status.header().revision).to_string();
-    [name.as_str(), id, role, &lag, &size(status.db_size.unsigned_abs()), release].map(String::from)
+    }
+}
+
+/// The size that the quota limits: etcd's whole file, but only what cored has in use.
+fn size_bytes(status: &StatusResponse) -> u64 {
+    let is_etcd = status.cored_version.is_empty();
+    if is_etcd { status.db_size } else { status.db_size_in_use }.unsigned_abs()
 }
 
 /// Aligns the columns. A name that would make its row too wide gets a line of its own.
@@ -119,4 +163,16 @@ fn list_item(finding: &str) -> String {
         column += width;
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_is_the_one_that_the_quota_limits() {
+        let etcd = StatusResponse { db_size: 9, db_size_in_use: 5, ..StatusResponse::default() };
+        assert_eq!(size_bytes(&etcd), 9);
+        assert_eq!(size_bytes(&StatusResponse { cored_version: "0.7.0".into(), ..etcd }), 5);
+    }
 }
