@@ -1,16 +1,21 @@
 """A three-member cluster, the applications that run on it, and the failures that are injected."""
 
+import os
 import signal
 import threading
 import time
 
-from harness import MEMBERS, Cluster, Process, b64, call, until
+from harness import MEMBERS, ROOT, Cluster, Process, b64, call, until
+
+# Built by tests/clients/build.
+TOOLS = os.path.abspath(os.environ.get("CLIENTS_TOOLS", ROOT / "target/clients"))
+ETCD = f"{TOOLS}/server"
 
 
 class Members(Cluster):
-    def __init__(self, name, binary):
+    def __init__(self, name, binary, members=MEMBERS):
         self.programs = []
-        super().__init__(name, binary)
+        super().__init__(name, binary, members)
 
     def run(self, name, *command, **options):
         """Starts an application. It is killed when the test finishes."""

@@ -1,19 +1,17 @@
 """etcdctl talks to the cluster through etcd's gRPC proxy. A watch through the proxy must deliver all numbers in order."""
 
-import os
 import subprocess
 
 from harness import free_ports
-from members import check_updates
+from members import ETCD, TOOLS, check_updates
 
-TOOLS = os.path.abspath(os.environ.get("CLIENTS_TOOLS", f"{os.path.dirname(__file__)}/../../target/clients"))
-# Built by tests/clients/build.
-SERVER, ETCDCTL = NEEDS = [f"{TOOLS}/server", f"{TOOLS}/etcdctl"]
+ETCDCTL = f"{TOOLS}/etcdctl"
+NEEDS = [ETCD, ETCDCTL]
 
 
 def test(members, _programs):
     port, = free_ports(1)
-    members.run("proxy", SERVER, "grpc-proxy", "start", f"--listen-addr=127.0.0.1:{port}",
+    members.run("proxy", ETCD, "grpc-proxy", "start", f"--listen-addr=127.0.0.1:{port}",
                 "--endpoints=" + ",".join(members.urls()))
     etcdctl = [ETCDCTL, f"--endpoints=127.0.0.1:{port}"]
 

@@ -1,4 +1,4 @@
-"""Patroni manages a PostgreSQL primary and a replica. Restarting members must not make it stop either of them."""
+"""Patroni manages a PostgreSQL primary and a replica. Restarting members or replacing etcd must not make it stop either."""
 
 import json
 import os
@@ -9,8 +9,9 @@ import time
 import urllib.request
 
 from harness import MEMBERS, free_ports
+from members import ETCD, Members
 
-NEEDS = ["patroni", "postgresql"]
+NEEDS = ["patroni", "postgresql", ETCD]
 ROUNDS = 5
 TTL_S = 21
 # PostgreSQL refuses to run as root. This user exists everywhere; the capability lets it read the binaries anywhere.
@@ -124,6 +125,30 @@ def change_roles(members, servers):
     print("  the primary was killed, and the replica has taken its place", flush=True)
 
 
+def replace_etcd(binary, programs):
+    """Starts `binary` on the directory of a single etcd. Patroni ignores a member whose term is lower than before."""
+    members = Members("replaced", ETCD, members=1)
+    # Each restart raises the term.
+    for _ in range(3):
+        members.restart(signal.SIGTERM, [0])
+    server = Server(members, programs, "pg2")
+    try:
+        members.until("a primary on etcd", lambda: server.role() == "primary" and server.status().get("dcs_last_seen"))
+        watcher = Watcher([server])
+        members.binary = binary
+        members.restart(signal.SIGTERM, [0])
+        # In `failsafe_mode`, a primary outlives its store, so Patroni must also be seen to use the new one.
+        for _ in range(3):
+            since = time.time()
+            members.until("Patroni uses the new binary", lambda: watcher.error or server.status().get("dcs_last_seen", 0) > since)
+        watcher.stop()
+        assert server.role() == "primary", "the primary was demoted"
+        print("  etcd's binary was replaced, and the primary has kept its role", flush=True)
+    finally:
+        server.kill()
+        members.kill()
+
+
 def test(members, programs):
     if os.geteuid() == 0:
         os.chown(".", NOBODY, NOBODY)
@@ -136,3 +161,4 @@ def test(members, programs):
     finally:
         for one in servers:
             one.kill()
+    replace_etcd(members.binary, programs)
