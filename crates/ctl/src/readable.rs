@@ -258,7 +258,8 @@ mod tests {
 
     #[test]
     fn changed_lines_are_marked() {
-        let (old, new) = (b"1\n2\n3\n4\n5\n6\n7\n8", b"1\n2\n3\n4\n5\nsix\n7\n8");
+        let old = b"1\n2\n3\n4\n5\n6\n7\n8";
+        let new = b"1\n2\n3\n4\n5\nsix\n7\n8";
         assert_eq!(compared(Some(old), Some(new)), "… unchanged\n  4\n  5\n- 6\n+ six\n  7\n  8\n");
         assert_eq!(compared(Some(b"a\nb\nc"), Some(b"b\nc\nd")), "- a\n  b\n  c\n+ d\n");
         assert_eq!(compared(None, Some(b"{\"a\":1}")), "+ {\n+   \"a\": 1\n+ }\n");
