@@ -200,7 +200,7 @@ fn time_to_live(out: &Printer, response: &LeaseTimeToLiveResponse, keys: bool) -
             out.bytes(text.as_bytes())?;
             if keys {
                 out.bytes(b", attached keys([")?;
-                out.text(&response.keys.join(&b' '))?;
+                out.words(&response.keys)?;
                 out.bytes(b"])")?;
             }
             out.bytes(b"\n")

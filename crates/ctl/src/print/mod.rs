@@ -108,6 +108,15 @@ impl Printer {
         }
     }
 
+    /// Prints keys with spaces between them. On a terminal, one that is not a plain word is quoted.
+    pub fn words(&self, keys: &[bytes::Bytes]) -> Outcome {
+        if !self.escapes_controls {
+            return self.bytes(&keys.join(&b' '));
+        }
+        let words: Vec<String> = keys.iter().map(|key| readable::word(key)).collect();
+        self.bytes(words.join(" ").as_bytes())
+    }
+
     /// Prints bytes unescaped.
     pub fn bytes(&self, bytes: &[u8]) -> Outcome {
         Ok(self.out.borrow_mut().write_all(bytes)?)
