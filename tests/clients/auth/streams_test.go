@@ -4,12 +4,10 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 // A user loses a role while its streams are open. New requests on them are rejected immediately. This
-// test shows the only difference: etcd keeps an existing watcher, cored ends its stream.
+// test shows the only difference: etcd keeps an existing watcher, cored cancels it.
 func TestStreamsAfterRevocation(t *testing.T) {
 	ctx := root(t)
 	resetFixtures(t, ctx)
@@ -48,14 +46,9 @@ func TestStreamsAfterRevocation(t *testing.T) {
 	must(kv.Put(root(t), &pb.PutRequest{Key: []byte("a/1")}))(t)
 	response, err := watching.Recv()
 	if onCored {
-		if err != nil || len(response.Events) != 0 || response.Canceled {
-			t.Error("the watcher should have got its progress: ", response, err)
+		if err != nil || len(response.Events) != 0 || !response.Canceled || shorts[response.CancelReason] != "denied" {
+			t.Error("the watcher should have been canceled: ", response, err)
 		}
-		response, err = watching.Recv()
-		if status.Code(err) != codes.Unavailable {
-			t.Error("the stream should have ended: ", response, err)
-		}
-		watching = must(watches.Watch(leaver))(t)
 	} else if err != nil || len(response.Events) != 1 {
 		t.Error("the watcher should have continued: ", response, err)
 	}
