@@ -19,7 +19,7 @@ pub struct Call {
     /// When its request arrived. Defaults to the time at which admission receives it.
     pub arrived: Option<Instant>,
     /// Whether a `LeaseRevoke` must fail if the lease has a key.
-    pub spares_keys: bool,
+    pub revokes_only_if_empty: bool,
     /// What it has waited for during its admission.
     pub(crate) delayed_by: Option<Wait>,
     /// Shared by the calls that have the same metadata.
@@ -47,7 +47,7 @@ impl Call {
         Call {
             method,
             arrived: None,
-            spares_keys: false,
+            revokes_only_if_empty: false,
             delayed_by: None,
             caller: caller.into(),
             who: Credential::Anonymous,

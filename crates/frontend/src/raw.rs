@@ -17,7 +17,6 @@
 //!
 //! This is the only frontend module that knows the API's messages.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -31,6 +30,7 @@ use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUni
 use cored_proto::etcdserverpb::request_op::Request as Operation;
 use cored_proto::etcdserverpb::response_op::Response as Outcome;
 use cored_proto::mvccpb::KeyValue;
+use cored_proto::ttl::{is_lease_of, new_lease_id};
 use futures_lite::StreamExt as _;
 use http::header::{
     ALLOW, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderMap,
@@ -40,7 +40,6 @@ use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
 use http_body::Body as _;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
 use super::body::Body;
 use super::chunked::{ChunkedBody, Format};
@@ -300,27 +299,6 @@ fn previous_lease(txn: &pb::TxnResponse) -> i64 {
     }
 }
 
-/// Returns a random, positive ID that [`is_lease_of`] recognizes.
-///
-/// Each write has a lease of its own, so one that was replaced is never attached again. Renewing the
-/// previous lease instead could not change the TTL, or be atomic with the write and its conditions.
-fn new_lease_id(key: &[u8]) -> i64 {
-    let random = RandomState::new().hash_one(key) as u32;
-    lease_id(key, (random >> 1).max(1))
-}
-
-/// Whether `id` was granted for a TTL of `key`. Any other lease belongs to a client.
-fn is_lease_of(key: &[u8], id: i64) -> bool {
-    let nonce = (id >> 32) as u32;
-    nonce != 0 && id == lease_id(key, nonce)
-}
-
-/// The nonce, followed by 32 bits of a hash of it and the key. `coredctl put --ttl` uses the same IDs.
-fn lease_id(key: &[u8], nonce: u32) -> i64 {
-    let hash = Sha256::new().chain_update(nonce.to_be_bytes()).chain_update(key).finalize();
-    i64::from(nonce) << 32 | i64::from(u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
-}
-
 /// The engine checks the keys again, but a standby's source does not.
 async fn revoke_if_empty<C: Service>(
     front: &Front<C>,
@@ -464,7 +442,7 @@ async fn invoke<C: Service>(
     };
     let caller = grpc::caller(&parts.headers, origin);
     let mut unary = Call::new(method, caller);
-    unary.spares_keys = true;
+    unary.revokes_only_if_empty = true;
     let progress = Rc::clone(&front.calls).unary(unary, receive);
     let response = async { progress.await?.response().await }.await;
     match response {

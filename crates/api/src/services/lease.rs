@@ -35,7 +35,7 @@ impl Api {
             // denied request leaves the lease untouched.
             let permit = self.check_lease_keys(&who, Access::Write, Some(vec![id])).await?;
             let (_of_user, ticket) = self.wait_to_copy_forbidden(&who).await?;
-            let forbidden = if call.spares_keys {
+            let forbidden = if call.revokes_only_if_empty {
                 Arc::new(ForbiddenKeys { ranges: vec![KeyRange::all()], ..<_>::default() })
             } else {
                 self.forbidden(&who, Access::Write)?
