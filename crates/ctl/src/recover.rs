@@ -232,10 +232,13 @@ async fn compare_running(context: &Context) -> Outcome {
     ))
 }
 
-/// cored's `raftIndex` includes the revision, which says nothing about the length of the logs.
 fn log_entries(status: &StatusResponse) -> u64 {
     if status.cored_version.is_empty() {
         return status.raft_index;
     }
+    if status.cored_log_entries > 0 {
+        return status.cored_log_entries;
+    }
+    // 0.6 reports them in `raftIndex`, plus the revision.
     status.raft_index.saturating_sub(status.header.unwrap_or_default().revision.cast_unsigned())
 }

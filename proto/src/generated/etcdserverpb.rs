@@ -808,6 +808,9 @@ pub struct StatusResponse {
     /// 0 while it is unknown.
     #[prost(uint64, tag = "1004")]
     pub cored_incarnation: u64,
+    /// The entries in the logs of all lanes. Unlike raftIndex, it includes those that are not committed.
+    #[prost(uint64, tag = "1007")]
+    pub cored_log_entries: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DowngradeInfo {

@@ -497,6 +497,7 @@ Field { name: "coredVersion", json_name: "coredVersion", number: 1000, repeated:
 Field { name: "coredClusterVersion", json_name: "coredClusterVersion", number: 1001, repeated: false, oneof: None, kind: Kind::String },
 Field { name: "coredStorageVersion", json_name: "coredStorageVersion", number: 1002, repeated: false, oneof: None, kind: Kind::String },
 Field { name: "coredIncarnation", json_name: "coredIncarnation", number: 1004, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "coredLogEntries", json_name: "coredLogEntries", number: 1007, repeated: false, oneof: None, kind: Kind::Uint64 },
 ] };
 static ETCDSERVERPB__TXNREQUEST: Shape = Shape { name: "etcdserverpb.TxnRequest", oneofs: &[], fields: &[
 Field { name: "compare", json_name: "compare", number: 1, repeated: true, oneof: None, kind: Kind::Message(&ETCDSERVERPB__COMPARE) },

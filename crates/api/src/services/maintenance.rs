@@ -162,16 +162,18 @@ impl Api {
         let ClusterVersion { release, downgrade } = self.queue.view().version;
         let is_enabled = downgrade != Downgrade::No;
         let readable_by = if status.has_newer_formats { Release::OWN } else { release };
+        // An entry has many revisions here. In etcd it has at most one, and OpenShift therefore takes
+        // the index for an upper bound of the revision when it restores a cluster. Only committed
+        // entries count, because the others can be discarded.
+        let index = status.raft_applied_index + revision.0.cast_unsigned();
         Ok(pb::StatusResponse {
             header: Some(header),
             version: ETCD_VERSION.to_owned(),
             db_size: status.db_bytes,
             leader: status.leader,
-            // An entry has many revisions here. In etcd it has at most one, and OpenShift therefore takes
-            // the index for an upper bound of the revision when it restores a cluster.
-            raft_index: status.raft_index + revision.0.cast_unsigned(),
+            raft_index: index,
             raft_term: status.raft_term,
-            raft_applied_index: status.raft_applied_index + revision.0.cast_unsigned(),
+            raft_applied_index: index,
             errors,
             db_size_in_use: status.db_in_use_bytes,
             is_learner,
@@ -185,6 +187,7 @@ impl Api {
             cored_cluster_version: release.to_string(),
             cored_storage_version: readable_by.to_string(),
             cored_incarnation: self.queue.view().incarnation,
+            cored_log_entries: status.raft_index,
         })
     }
 

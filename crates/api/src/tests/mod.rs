@@ -52,6 +52,20 @@ fn put(world: &mut World, key: &str, lease: i64) {
 }
 
 #[test]
+fn the_lease_of_a_replaced_ttl_is_not_revoked_if_a_key_was_attached_meanwhile() {
+    let mut world = with_leases(&[1, 2]);
+    put(&mut world, "a", 1);
+    let mut is_revoked = |id| {
+        let mut call = crate::Call::new(cored_proto::Method::LeaseRevoke, Caller::default());
+        call.revokes_only_if_empty = true;
+        let call = world.start_call(call, pb::LeaseRevokeRequest { id }.encode_to_vec().into());
+        world.outcome(&call).expect("it has completed").is_ok()
+    };
+    assert!(!is_revoked(1));
+    assert!(is_revoked(2));
+}
+
+#[test]
 fn engine_errors_have_etcds_codes_and_messages() {
     let cases = [
         (
@@ -233,7 +247,8 @@ fn status_reports_version_sizes_and_leader() {
     assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.3", "3.7.0"));
     assert_eq!((status.db_size, status.db_size_in_use), (4096, 1024));
     let revision = status.header.expect("a header").revision.cast_unsigned();
-    assert_eq!((status.raft_index, status.raft_applied_index), (12 + revision, 11 + revision));
+    assert_eq!((status.raft_index, status.raft_applied_index), (11 + revision, 11 + revision));
+    assert_eq!(status.cored_log_entries, 12);
     assert_eq!(status.raft_term, TERM);
     assert_eq!((status.leader, status.db_size_quota), (IDENTITY.member_id, 2 << 30));
     assert_eq!(status.errors, Vec::<String>::new());

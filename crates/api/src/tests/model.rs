@@ -141,7 +141,8 @@ impl Model {
                 self.state.leases.insert(id);
                 ReplyBody::Ttl(ttl_s)
             }
-            Request::LeaseRevoke { id, .. } => {
+            Request::LeaseRevoke { id, forbidden } => {
+                forbidden.check(&self.keys_of(id))?;
                 self.leases.remove(&id).ok_or(txn::TxnError::LeaseNotFound)?;
                 self.state.leases.remove(&id);
                 self.delete_keys_of(id);
