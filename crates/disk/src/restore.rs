@@ -21,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use super::checkpoints::{
     BuildError, CheckpointWriter, DIRECTORY, Throttle, ThrottleOverride, manifest_file,
 };
-use super::data_dir::{DataDirectory, IDENTITY};
+use super::data_dir::{self, DataDirectory, IDENTITY};
 use super::file_system::{FileSystem as _, OsFileSystem};
 use crate::Error;
 use crate::backup::Backup;
@@ -87,7 +87,11 @@ pub fn restore<E: From<Error>>(
 ) -> Result<RestoredIds, E> {
     let mut of_backup = config.clone();
     if let Some(hash) = initial.hash() {
-        of_backup.cluster_token += &format!("\0{hash:016x}");
+        // A second restore of a backup takes the revision and the term back, so it should be another
+        // cluster. But members that are restored separately must arrive at the same ID.
+        let is_alone = config.initial_cluster.len() == 1;
+        let suffix = if is_alone { data_dir::random() } else { hash };
+        of_backup.cluster_token += &format!("\0{suffix:016x}");
     }
     let members = crate::initial_cluster::members(&of_backup).map_err(Error::from)?;
     restore_as(config, members, CUT, initial, fill)

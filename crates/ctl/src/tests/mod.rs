@@ -293,12 +293,26 @@ fn cluster_id_depends_on_the_restored_state() {
     let file = BackupFile::open(&of_etcd()).expect("a backup");
     let cluster = |options: Options| {
         let directory = temporary();
-        restore(&file, &flags(directory.path()), &options).expect("restored").cluster
+        let mut config = flags(directory.path());
+        let mut urls = config.advertise_peer_urls.clone();
+        urls[0].port += 1;
+        config.initial_cluster.push(("other".to_owned(), urls));
+        restore(&file, &config, &options).expect("restored").cluster
     };
     let bump = |bump_revision| Options { bump_revision, mark_compacted: true, ..<_>::default() };
     let all = || [Options::default(), without_auth(), bump(1), bump(2)].map(cluster);
     assert_eq!(all(), all());
     assert_eq!(std::collections::BTreeSet::from(all()).len(), 4);
+}
+
+#[test]
+fn each_restore_of_a_single_member_is_another_cluster() {
+    let file = BackupFile::open(&of_etcd()).expect("a backup");
+    let cluster = || {
+        let directory = temporary();
+        restore(&file, &flags(directory.path()), &Options::default()).expect("restored").cluster
+    };
+    assert_ne!(cluster(), cluster());
 }
 
 #[test]
