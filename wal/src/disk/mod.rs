@@ -8,23 +8,10 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-
 use crate::area::{Area, ReceivedPart};
 use crate::buffer::Buffer;
 
 pub mod direct;
-
-/// Writes a message to stderr before the process exits on a disk failure. Gives up if stderr stays
-/// blocked for a second.
-fn write_fatal_message(message: &str) {
-    let stderr = rustix::stdio::stderr();
-    let timeout = Timespec { tv_sec: 1, tv_nsec: 0 };
-    if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&timeout)) == Ok(1) {
-        // An error could not be reported anywhere.
-        let _ = rustix::io::write(stderr, message.as_bytes());
-    }
-}
 
 /// Turns a short write into an error.
 pub(crate) fn check_write_len(written: usize, bytes: usize) -> io::Result<()> {

@@ -20,7 +20,7 @@ use std::thread::JoinHandle;
 
 use crate::area::{Area, ReceivedPart};
 use crate::buffer::{BLOCK_BYTES, Buffer};
-use crate::disk::{Completion, Disk, SegmentFile, is_full, is_temporary, write_fatal_message};
+use crate::disk::{Completion, Disk, SegmentFile, is_full, is_temporary};
 use crate::error::Error;
 use crate::segment;
 
@@ -621,7 +621,8 @@ impl std::fmt::Debug for DirectDisk {
 /// Aborts the process when waiting for reads has failed. The kernel may still write into the
 /// caller's buffer at any time, so even unwinding, which frees that buffer, would be unsound.
 fn abort_reading(error: &io::Error) -> ! {
-    let message = format!("the WAL's io_uring failed with reads in flight: {error}\n");
-    write_fatal_message(&message);
+    // The panic hook reports the error in the log.
+    let report = || panic!("the WAL's io_uring failed with reads in flight: {error}");
+    let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(report));
     std::process::abort();
 }
