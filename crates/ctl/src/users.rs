@@ -184,13 +184,14 @@ impl User {
                     }
                     return Ok(());
                 }
-                let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
+                let spaced = |role: &String| format!(" {}", out.name(role));
+                let roles: String = response.roles.iter().map(spaced).collect();
                 out.lines_or_message([format!("User: {name}\nRoles:{roles}")], &response)
             }
             User::List(NoArguments { words }) => {
                 let [] = exactly(&words, "user list command requires no arguments")?;
                 let response = context.client()?.call(&AuthUserListRequest {}).await?;
-                out.lines_or_message(&response.users, &response)
+                out.lines_or_message(response.users.iter().map(|user| out.name(user)), &response)
             }
             User::Passwd { words, interactive } => {
                 let [name] = exactly(&words, &format!("user passwd command {MISSING_ARGUMENT}"))?;
@@ -308,7 +309,8 @@ impl Role {
                         let roles: String = response.roles.iter().map(quoted).collect();
                         out.line(format_args!("\"Roles\" :{roles}"))
                     }
-                    _ => out.lines_or_message(&response.roles, &response),
+                    _ => out
+                        .lines_or_message(response.roles.iter().map(|it| out.name(it)), &response),
                 }
             }
             Role::GrantPermission { words, keys } => {
@@ -382,7 +384,7 @@ fn range(words: &[String], keys: &Keys) -> Result<(Bytes, Bytes), Failure> {
 fn show_role(out: &Printer, role: &str, response: &AuthRoleGetResponse) -> Outcome {
     match out.format() {
         Format::Simple => {
-            out.line(format_args!("Role {role}"))?;
+            out.line(format_args!("Role {}", out.name(role)))?;
             for (title, kind) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
                 out.line(title)?;
                 if role == "root" && response.perm.is_empty() {
@@ -392,7 +394,7 @@ fn show_role(out: &Printer, role: &str, response: &AuthRoleGetResponse) -> Outco
                     [kind, Type::Readwrite].contains(&permission.perm_type())
                 };
                 for permission in response.perm.iter().filter(is_shown) {
-                    out.text(&permission_line(permission))?;
+                    out.text(&permission_line(out, permission))?;
                 }
             }
             Ok(())
@@ -410,15 +412,15 @@ fn show_role(out: &Printer, role: &str, response: &AuthRoleGetResponse) -> Outco
     }
 }
 
-fn permission_line(Permission { key, range_end, .. }: &Permission) -> Vec<u8> {
-    let parts: &[&[u8]] = match &range_end[..] {
-        b"" => &[b"\t", key],
-        OPEN => &[b"\t[", key, b", <open ended>"],
-        end => &[b"\t[", key, b", ", end, b")"],
+fn permission_line(out: &Printer, Permission { key, range_end, .. }: &Permission) -> Vec<u8> {
+    let start = &out.word(key)[..];
+    let mut line = match &range_end[..] {
+        b"" => [b"\t", start].concat(),
+        OPEN => [b"\t[", start, b", <open ended>"].concat(),
+        end => [b"\t[", start, b", ", &out.word(end), b")"].concat(),
     };
-    let mut line = parts.concat();
     if !key.is_empty() && !range_end.is_empty() && prefix_end(key) == **range_end {
-        line.extend([&b" (prefix "[..], key, b")"].concat());
+        line.extend([b" (prefix ", start, b")"].concat());
     }
     line.push(b'\n');
     line

@@ -108,13 +108,20 @@ impl Printer {
         }
     }
 
-    /// Prints keys with spaces between them. On a terminal, one that is not a plain word is quoted.
+    /// Formats a key or a name. On a terminal, it is quoted unless it is one plain word.
+    pub fn word(&self, word: &[u8]) -> Vec<u8> {
+        if self.escapes_controls { readable::word(word).into_bytes() } else { word.to_vec() }
+    }
+
+    /// Like [`Printer::word`], for text.
+    pub fn name(&self, name: &str) -> String {
+        if self.escapes_controls { readable::word(name.as_bytes()) } else { name.to_owned() }
+    }
+
+    /// Prints keys with spaces between them.
     pub fn words(&self, keys: &[bytes::Bytes]) -> Outcome {
-        if !self.escapes_controls {
-            return self.bytes(&keys.join(&b' '));
-        }
-        let words: Vec<String> = keys.iter().map(|key| readable::word(key)).collect();
-        self.bytes(words.join(" ").as_bytes())
+        let words: Vec<Vec<u8>> = keys.iter().map(|key| self.word(key)).collect();
+        self.bytes(&words.join(&b' '))
     }
 
     /// Prints bytes unescaped.
@@ -242,5 +249,19 @@ impl Printer {
 
     pub fn is_hex(&self) -> bool {
         self.hex
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_names_are_quoted_only_on_a_terminal() {
+        for (escapes_controls, shown) in [(true, r#""a\nb c""#), (false, "a\nb c")] {
+            let out = Printer { escapes_controls, ..Printer::new(Format::Simple, false) };
+            assert_eq!(out.word(b"a\nb c"), shown.as_bytes());
+            assert_eq!(out.name("a\nb c"), shown);
+        }
     }
 }
