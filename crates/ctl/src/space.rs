@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::rc::Rc;
 
 use clap::Args;
+use cored_engine::LEASE_MEMORY_BYTES;
 use cored_proto::etcdserverpb::LeaseLeasesRequest;
 use cored_proto::mvccpb::KeyValue;
 
@@ -14,9 +15,6 @@ use crate::history::HistoryReader;
 use crate::paging::Pages;
 use crate::print::{Outcome, size};
 use crate::{go, kv};
-
-/// What the quota counts for each lease.
-const LEASE_BYTES: u64 = 256;
 
 /// Shows storage use by key prefix.
 ///
@@ -66,7 +64,7 @@ impl Space {
         if prefix.is_empty() {
             let leases = client.call(&LeaseLeasesRequest {}).await?.leases.len() as u64;
             if leases > 0 {
-                let live = size(leases * LEASE_BYTES);
+                let live = size(leases * LEASE_MEMORY_BYTES as u64);
                 rows.push(vec!["(leases)".into(), leases.to_string(), live, size(0)]);
             }
         }

@@ -89,6 +89,7 @@ use log_writer::LogWriter;
 use operations::transactions::CrossShardTransactions;
 use reads::queries::ShardsQueries;
 use reads::sharded::ShardedReads;
+pub use reports::LEASE_MEMORY_BYTES;
 use reports::Reports;
 use requests::backpressure::Backpressure;
 use watches::Watches;
@@ -592,7 +593,7 @@ impl Engine {
             ..CoreStats::default()
         };
         if let Some(coordinator) = &self.coordinator {
-            let bytes = EMPTY_BYTES + self.core.control.leases.len() * reports::LEASE_MEMORY_BYTES;
+            let bytes = EMPTY_BYTES + self.core.control.leases.len() * LEASE_MEMORY_BYTES;
             stats.bytes = bytes + coordinator.checkpoint.garbage_bytes() as usize;
             stats.bytes_in_use = bytes as i64;
             stats.shards = self.core.control.map.lanes().len();
