@@ -52,7 +52,8 @@ const NO_QUORUM_FOR_BACKUP: Status = Status::fixed(
     "no leader confirms that this caller may take a backup. If the other members do not return, \
      stop this one, copy its data directory, run `cored --force-new-cluster --data-dir COPY \
      --listen-client-urls http://127.0.0.1:12379 --advertise-client-urls http://127.0.0.1:12379`, \
-     and then `coredctl --endpoints 127.0.0.1:12379 --command-timeout 1h snapshot save FILE`",
+     and then `coredctl --endpoints 127.0.0.1:12379 --command-timeout 1h snapshot save FILE`. If it \
+     has a --wal-dir, copy that too, and pass the copy",
 );
 
 fn admit_stranger(call: &Call) -> Result<(), Status> {
