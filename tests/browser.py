@@ -36,6 +36,8 @@ class Browser:
     def __init__(self, directory):
         (their_in, our_out), (our_in, their_out) = os.pipe(), os.pipe()
         flags = ["--headless", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars", "--remote-debugging-pipe"]
+        # It must not contact its makers.
+        flags += ["--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
         # Chromium's sandbox does not work for root.
         flags += ["--no-sandbox"] * (os.geteuid() == 0)
         command = f'exec "$@" --user-data-dir="$0" about:blank 3<&{their_in} 4>&{their_out}'
