@@ -1,4 +1,4 @@
-"""Compares etcd and cored with one member and with three, for the README's table and chart.
+"""Compares etcd and cored with one member and with three, for the README's table.
 
 - memory after the same number of puts, and that of an idle store;
 - puts from 1, 8 and 1,000 clients and at a moderate rate, and linearizable ranges: throughput, latency, and the CPU time
@@ -10,6 +10,7 @@
 
 For a steady state, the loads overwrite existing keys, and both servers compact twice during each measurement.
 Ratios are computed within a round, whose rows follow each other within seconds. The report shows their medians.
+A maximum is the largest of all rounds, because a median of maxima would hide a rare pause.
 """
 
 import contextlib
@@ -23,7 +24,7 @@ import threading
 import time
 
 from common.chart import log_chart
-from common.report import goal, number, table
+from common.report import goal, number, ratio, table
 from common.servers import Servers, take_turns
 from common.system import memory_mib
 from harness import b64, until
@@ -39,28 +40,39 @@ WRITERS = 4
 FIRST_RATE = 500
 # A cluster keeps up with a rate if it completes this share of it.
 KEEPS_UP = 0.97
+# What is reported of each latency, by the load generator's names.
+QUANTILES = ("p50", "p99", "max")
+
+
+def latency_labels(row, load, unit="ms"):
+    return {f"{row} {quantile}": f"{load}: {quantile} ({unit})" for quantile in QUANTILES}
+
 
 # The label of each figure. table.py finds the figures by their labels.
 FIGURES = {
     "put rate": "put, 1,000 clients: per second",
     "put cpu": "put, 1,000 clients: CPU (µs)",
-    "put p99": "put, 1,000 clients: p99 (ms)",
+    **latency_labels("put", "put, 1,000 clients"),
     "benchmark rate": "put, 1,000 clients of etcd's benchmark: per second",
     "moderate cpu": f"put, {MODERATE_RATE:,} per second: CPU (µs)",
-    "moderate p50": f"put, {MODERATE_RATE:,} per second: p50 (ms)",
-    "moderate p99": f"put, {MODERATE_RATE:,} per second: p99 (ms)",
+    **latency_labels("moderate", f"put, {MODERATE_RATE:,} per second"),
     "put-8 rate": "put, 8 clients: per second",
-    "put-1 p50": "put, one client: p50 (µs)",
-    "put-1 p99": "put, one client: p99 (µs)",
+    **latency_labels("put-8", "put, 8 clients"),
+    **latency_labels("put-1", "put, one client", "µs"),
     "range rate": "range, 1,000 clients: per second",
     "range cpu": "range, 1,000 clients: CPU (µs)",
+    **latency_labels("range", "range, 1,000 clients"),
     "memory rss": "RSS of the largest member after {puts:,} puts (MiB)",
     "idle rss": "RSS of the largest member, idle with {keys:,} keys (MiB)",
     "idle percent": "idle: percent of a CPU, each member",
     "restart ms": "restart of the idle store after kill -9 (ms)",
+    "restart max": "restart: worst attempt (ms)",
     "kill ms": "leader killed: ms without a put",
+    "kill max": "leader killed: worst attempt (ms)",
     "stop ms": "leader shut down: ms without a put",
+    "stop max": "leader shut down: worst attempt (ms)",
     "freeze ms": "leader frozen: ms without a put",
+    "freeze max": "leader frozen: worst attempt (ms)",
 }
 
 
@@ -146,11 +158,14 @@ class Comparison:
         for name, value in figures.items():
             self.figures.setdefault((len(servers.processes), f"{row} {name}", servers.name), []).append(value)
 
+    def note_attempt(self, row, servers, ms):
+        self.note(row, servers, ms=ms, max=ms)
+
     def load(self, row, servers, member, kind, flags, latency_unit_ms=1):
         seconds = self.options.seconds
         result = servers.load(member, f"{kind} {flags} --keys {self.keys} --duration {seconds}s --warmup {seconds / 20}s")
         found = result["kinds"][kind]
-        latencies = {name: found["response_ms"][name] / latency_unit_ms for name in ("p50", "p99")}
+        latencies = {name: found["response_ms"][name] / latency_unit_ms for name in QUANTILES}
         self.note(row, servers, rate=found["per_s"], cpu=result["cpu"]["server_us_per_op"], **latencies)
 
     def sweep(self, clusters):
@@ -170,7 +185,7 @@ class Comparison:
 
     def benchmark(self, servers):
         """The tool takes a number of puts instead of a time, so a run that was too short is repeated with more."""
-        total = round(self.options.seconds * self.median(1, "put rate", servers.name))
+        total = round(self.options.seconds * self.summary(1, "put rate", servers.name))
         while True:
             flags = (f"--endpoints 127.0.0.1:{servers.clients[0]} --conns 99 --clients 1000 put --total {total} "
                      f"--key-size 8 --val-size 256 --key-space-size {self.keys}")
@@ -211,10 +226,10 @@ class Comparison:
             self.idle(clusters)
             for servers in turns(self.options.kills):
                 if members == 1:
-                    self.note("restart", servers, ms=1000 * servers.restart(0))
+                    self.note_attempt("restart", servers, 1000 * servers.restart(0))
                     continue
                 for row, signal_number in ("kill", signal.SIGKILL), ("stop", signal.SIGTERM), ("freeze", signal.SIGSTOP):
-                    self.note(row, servers, ms=failover_ms(servers, signal_number))
+                    self.note_attempt(row, servers, failover_ms(servers, signal_number))
             for servers in turns(self.options.rounds):
                 self.load("put-1", servers, servers.leader(), "put", "--clients 1", latency_unit_ms=0.001)
             for servers in turns(self.options.rounds):
@@ -231,11 +246,16 @@ class Comparison:
                 for servers in turns(1):
                     self.benchmark(servers)
 
-    def median(self, members, figure, server):
+    def summary(self, members, figure, server):
+        """The median of the rounds, or the largest of their maxima."""
         values = self.figures.get((members, figure, server))
-        return values and statistics.median(values)
+        if not values:
+            return None
+        return max(values) if figure.endswith(" max") else statistics.median(values)
 
     def ratio(self, members, figure):
+        if figure.endswith(" max"):
+            return ratio(self.summary(members, figure, "cored"), self.summary(members, figure, "etcd"))
         etcd, cored = (self.figures.get((members, figure, server), []) for server in ("etcd", "cored"))
         ratios = [ours / theirs for theirs, ours in zip(etcd, cored)]
         return statistics.median(ratios) if ratios else None
@@ -246,7 +266,7 @@ class Comparison:
             return ""
         lines = {server: [(rate, it["p99"]) for rate, it in self.curves[server].items()] for server in ("cored", "etcd")}
         svg = log_chart("Put latency with three members, p99 (ms)", "puts per second", lines, 10)
-        columns = [(server, quantile) for quantile in ("p50", "p99") for server in self.names]
+        columns = [(server, quantile) for quantile in QUANTILES for server in self.names]
         rows = []
         for rate in rates:
             rows.append([f"{rate:,}", *(number(self.curves[server].get(rate, {}).get(quantile)) for server, quantile in columns)])
@@ -262,15 +282,16 @@ class Comparison:
         body = (
             f"Keys have 8 bytes and values 256. CPU is the time per operation, summed over the members. Loads are medians of "
             f"{options.rounds} rounds of {options.seconds:g} s, restarts and outages of {options.kills} attempts, and a ratio is the "
-            f"median of cored / etcd within each round. Memory and etcd's benchmark are measured once. Both servers compact "
+            f"median of cored / etcd within each round. A maximum is the largest of all rounds, and its ratio that of the two "
+            f"maxima. Memory and etcd's benchmark are measured once. Both servers compact "
             f"every {self.compaction_s} s, except for the memory after {self.puts:,} puts.\n\n"
         )
         for members, title in SIZES.items():
             rows = []
             for figure, label in FIGURES.items():
                 if (members, figure, "cored") in self.figures:
-                    medians = [number(self.median(members, figure, server)) for server in self.names]
-                    rows.append([label.format(puts=self.puts, keys=self.keys), *medians, number(self.ratio(members, figure))])
+                    cells = [number(self.summary(members, figure, server)) for server in self.names]
+                    rows.append([label.format(puts=self.puts, keys=self.keys), *cells, number(self.ratio(members, figure))])
             body += table([title, *self.names, "cored / etcd"], rows) + "\n"
         body += self.curves_text(report)
         return body + table(["cored with three members", "measured", "goal", "met"], [
@@ -278,9 +299,9 @@ class Comparison:
             goal("the same: puts per second / etcd's", self.ratio(3, "put rate"), "≥", 3),
             goal("put, one client: p50 / etcd's", self.ratio(3, "put-1 p50"), "≤", 0.5),
             goal("range, 1,000 clients: CPU / etcd's", self.ratio(3, "range cpu"), "≤", 0.4),
-            goal(FIGURES["kill ms"], self.median(3, "kill ms", "cored"), "≤", 300),
-            goal(FIGURES["stop ms"], self.median(3, "stop ms", "cored"), "≤", 50),
-            goal(FIGURES["idle percent"], self.median(3, "idle percent", "cored"), "≤", 1),
+            goal(FIGURES["kill ms"], self.summary(3, "kill ms", "cored"), "≤", 300),
+            goal(FIGURES["stop ms"], self.summary(3, "stop ms", "cored"), "≤", 50),
+            goal(FIGURES["idle percent"], self.summary(3, "idle percent", "cored"), "≤", 1),
         ])  # fmt: skip
 
 
