@@ -2,13 +2,13 @@
 
 The capacity is the largest number of nodes for which `cored-loadgen k8s-cluster` has no failed request, a p99 of writes
 below 100 ms, and a p99 of pages below 1 s. A run lasts several compaction intervals, of which all but the first have a
-compaction. The search doubles or halves the nodes, and then bisects. cored finally runs at 80 % of its capacity.
+compaction. The search doubles or halves the nodes, and then bisects.
 
 A run stops early once so many writes were slow that it cannot meet its p99.
 
-Each member has a volume of its own, which is limited once the objects have been written. cored gets the limit in
-`--disk-iops`. Needs root. The report is rewritten after each run.
-With Kubernetes' interval, a search takes about two hours, and there are eight.
+Each member has a volume of its own, which is limited once the objects have been written. cored runs with and
+without that limit in `--disk-iops`, and finally with it at 80 % of its capacity. Needs root. The report is rewritten after
+each run. With Kubernetes' interval, a search takes about two hours, and there are twelve.
 """
 
 import collections
@@ -31,9 +31,11 @@ from common.system import CPUS
 from common.volumes import LIMITS, create_volume
 
 TITLE = "Capacity on a cloud disk"
-DURATION = "about 16 hours"
+DURATION = "about a day, or 40 minutes for the README's figures"
 NEEDS = "root, and optionally etcd"
 
+# The server that is told its volume's limit. table.py finds its runs by this name.
+PACED = "cored --disk-iops"
 BYTES_PER_S = 125_000_000
 WRITE_P99_MS = 100
 PAGE_P99_MS = 1000
@@ -63,11 +65,14 @@ class Run:
     nodes: int
     write_p50_ms: float
     write_p99_ms: float
+    write_max_ms: float
     # Of the busiest volume, during the warm-up and the window.
     writes_per_s: float
     bytes_per_s: float
     # The rest is missing from a run that was stopped early.
+    page_p50_ms: float = None
     page_p99_ms: float = None
+    page_max_ms: float = None
     compactions: int = None
     failures: int = None
     # In CPUs.
@@ -105,11 +110,12 @@ def measure(server, binary, setup, nodes, options):
     warmup_s = max(interval_s / 3, 1)
     flags = (f"k8s-cluster --keys {nodes * OBJECTS_PER_NODE} --compact-interval {interval_s}s --warmup {warmup_s}s "
              f"--duration {options.intervals * interval_s}s --hlog latencies")  # fmt: skip
+    name = server.split()[0]
     with contextlib.ExitStack() as stack:
-        volumes = [stack.enter_context(create_volume(setup.limit, f"{server}-{member}.data")) for member in range(setup.members)]
+        volumes = [stack.enter_context(create_volume(setup.limit, f"{name}-{member}.data")) for member in range(setup.members)]
         wrappers = [volume.wrapper for volume in volumes]
-        stated = {"disk_iops": setup.iops} if server == "cored" else {}
-        servers = Servers(server, binary, setup.members, options.loadgen, wrappers, quota_backend_bytes=64 << 30, **stated)
+        stated = {"disk_iops": setup.iops} if server == PACED else {}
+        servers = Servers(name, binary, setup.members, options.loadgen, wrappers, quota_backend_bytes=64 << 30, **stated)
         stack.enter_context(servers)
         output = stack.enter_context(open("result", "w"))
         loadgen = subprocess.Popen(servers.load_command(None, flags) + ["--patience=10s"], stdout=output)
@@ -127,7 +133,7 @@ def measure(server, binary, setup, nodes, options):
     writes, written_bytes = max(written)
     if so_far:
         print(f"{server}, {setup}: {nodes:,} nodes are too many, after {seconds:.0f} s", flush=True)
-        return Run(nodes, quantile(so_far, 0.5), quantile(so_far, 0.99), writes / seconds, written_bytes / seconds)
+        return Run(nodes, quantile(so_far, 0.5), quantile(so_far, 0.99), max(so_far), writes / seconds, written_bytes / seconds)
     assert loadgen.returncode in (0, 3, 4), f"cored-loadgen exited with code {loadgen.returncode}"
     result = json.loads(pathlib.Path("result").read_text())
     kinds = result["kinds"]
@@ -135,7 +141,10 @@ def measure(server, binary, setup, nodes, options):
         nodes=nodes,
         write_p50_ms=kinds["lease"]["response_ms"]["p50"],
         write_p99_ms=max(kinds[kind]["response_ms"]["p99"] for kind in ("lease", "pod")),
+        write_max_ms=max(kinds[kind]["response_ms"]["max"] for kind in ("lease", "pod")),
+        page_p50_ms=kinds["page"]["response_ms"]["p50"],
         page_p99_ms=kinds["page"]["response_ms"]["p99"],
+        page_max_ms=kinds["page"]["response_ms"]["max"],
         compactions=kinds["compact"]["ok"],
         failures=sum(result["errors"].values()) + result["unanswered"] + result["watch"]["missed"] + result["watch"]["out_of_order"],
         writes_per_s=writes / seconds,
@@ -193,20 +202,22 @@ def text(results, margins, options, report):
             body += ".\n"
         # etcd's capacity is anywhere below its first failure, so this does not overstate the ratio.
         too_many = min((run.nodes for run in servers.get("etcd", []) if not run.is_carried()), default=None)
-        goals = [goal("Capacity / the fewest nodes that etcd does not carry", ratio(found.get("cored"), too_many), "≥", GOAL_FACTOR)]
+        goals = [goal("Capacity / the fewest nodes that etcd does not carry", ratio(found.get(PACED), too_many), "≥", GOAL_FACTOR)]
         if setup in margins:
             run, disk_p99_ms = margins[setup]
             label = f"p99 of writes with {run.nodes:,} nodes (ms); the disk's own is {number(disk_p99_ms)}"
             goals.append(goal(label, run.write_p99_ms, "≤", round(max(25, 1.5 * disk_p99_ms))))
-        body += "\n" + table(["cored", "measured", "goal", "met"], goals)
+        body += "\n" + table([PACED, "measured", "goal", "met"], goals)
         lines = {server: sorted((run.nodes, run.write_p99_ms) for run in runs) for server, runs in servers.items() if runs}
         if any(len(points) > 1 for points in lines.values()):
             svg = log_chart(f"p99 of writes (ms): {setup}", "nodes", lines, 10, ("limit", WRITE_P99_MS))
             chart = report.add_chart(f"{setup.members}-{setup.iops}-{setup.limit}", "The p99 of writes by the number of nodes", svg)
             body += f"\n{chart}\n"
         body += "\n" + table(
-            ["server", "nodes", "p50 of writes (ms)", "p99", "p99 of pages", "failures", "disk writes/s", "MB/s", "servers' CPUs", "load generator's"],
-            [[server, f"{run.nodes:,}", *map(number, [run.write_p50_ms, run.write_p99_ms, run.page_p99_ms]),
+            ["server", "nodes", "p50 of writes (ms)", "p99", "max", "p50 of pages", "p99 of pages", "max of pages", "failures",
+             "disk writes/s", "MB/s", "servers' CPUs", "load generator's"],
+            [[server, f"{run.nodes:,}", *map(number, [run.write_p50_ms, run.write_p99_ms, run.write_max_ms]),
+              *map(number, [run.page_p50_ms, run.page_p99_ms, run.page_max_ms]),
               "–" if run.failures is None else f"{run.failures:,}",
               *map(number, [run.writes_per_s, run.bytes_per_s / 1e6, run.server_cpu, run.loadgen_cpu])]
              for server, runs in servers.items() for run in sorted(runs, key=lambda run: run.nodes)],
@@ -216,7 +227,7 @@ def text(results, margins, options, report):
 
 def at_margin(setup, runs, options):
     """Runs cored at 80 % of its capacity. Returns that run, and the p99 of the same writes on the idle, unlimited disk."""
-    run = measure("cored", options.cored, setup, round(0.8 * capacity(runs)), options)
+    run = measure(PACED, options.cored, setup, round(0.8 * capacity(runs)), options)
     os.sync()
     latencies = probe_disk("probe", run.bytes_per_s / run.writes_per_s, run.writes_per_s, options.interval / 3)
     return run, quantile(latencies, 0.99)
@@ -253,13 +264,14 @@ def add_flags(parser):
 def run(options, report):
     results = {}
     margins = {}
+    binaries = {PACED: options.cored} | options.binaries
     for limit, iops, members in itertools.product(options.limits, options.iops, options.members):
         setup = Setup(members, iops, limit)
-        runs = {server: [] for server in options.binaries}
+        runs = {server: [] for server in binaries}
         results[setup] = runs
         with report.step(setup):
-            for _ in search(setup, options.binaries, runs, options):
+            for _ in search(setup, binaries, runs, options):
                 report.write(text(results, margins, options, report))
-            if not options.nodes and capacity(runs["cored"]):
-                margins[setup] = at_margin(setup, runs["cored"], options)
+            if not options.nodes and capacity(runs[PACED]):
+                margins[setup] = at_margin(setup, runs[PACED], options)
     return text(results, margins, options, report)
