@@ -1,8 +1,17 @@
-"""Draws a line chart as SVG."""
+"""Draws charts as SVG."""
 
+import html
 import math
 
-COLORS = ["#0072b2", "#d55e00", "#009e73"]
+COLORS = ["#0072b2", "#d55e00", "#009e73", "#cc79a7"]
+# The chart has its own background, so it is also readable on a page whose theme is not the system's.
+DOT_STYLE = """<style>
+svg { fill: #1f2328 } .page { fill: #fff } .grid { stroke: #d8dee4 } .gap { stroke: #8c959f }
+.dot0 { fill: #0072b2 } .dot1 { fill: #c45500 }
+@media (prefers-color-scheme: dark) {
+  svg { fill: #e6edf3 } .page { fill: #0d1117 } .grid { stroke: #30363d } .dot0 { fill: #56b4e9 } .dot1 { fill: #f0a030 }
+}
+</style>"""
 
 
 def log_chart(title, x_label, lines, base, reference=None):
@@ -43,3 +52,49 @@ def log_chart(title, x_label, lines, base, reference=None):
         parts.append(f'<text x="520" y="{60 + 22 * place}" fill="{color}">{name}</text>')
     header = '<svg xmlns="http://www.w3.org/2000/svg" width="640" height="360" font-family="sans-serif" font-size="13">'
     return "\n".join([header, *parts, "</svg>\n"])
+
+
+def dot_chart(title, names, labels, panels):
+    """Returns a chart that compares two servers, with one row for each label and a logarithmic axis.
+
+    `panels` is {heading: pairs}, with a pair of positive values for each label, in the order of `names`.
+    """
+    left, top, row_height, panel_width, margin = 376, 74, 21, 262, 34
+    values = [value for pairs in panels.values() for pair in pairs for value in pair]
+    low = math.floor(math.log10(min(values)))
+    high = max(math.ceil(math.log10(max(values))), low + 1)
+    width = left + len(panels) * panel_width
+    bottom = top + (len(labels) - 1) * row_height + 12
+
+    def text(x, y, content, anchor="start", attributes=""):
+        return f'<text x="{x}" y="{y + 4}" text-anchor="{anchor}"{attributes}>{html.escape(content, quote=False)}</text>'
+
+    def dot(server, x, y):
+        """The shapes differ too, for readers who cannot tell the colors apart."""
+        if server == 0:
+            return f'<circle class="dot0" cx="{x}" cy="{y}" r="4"/>'
+        return f'<path class="dot1" d="M{x - 5} {y}l5 -5l5 5l-5 5z"/>'
+
+    def position(panel, value):
+        share = (math.log10(value) - low) / (high - low)
+        return round(left + panel * panel_width + margin / 2 + share * (panel_width - 1.5 * margin))
+
+    parts = [DOT_STYLE, '<rect class="page" width="100%" height="100%"/>', text(10, 18, title, attributes=' font-weight="bold"')]
+    for server, name in enumerate(names):
+        parts += [dot(server, 16 + 90 * server, 46), text(26 + 90 * server, 46, name, attributes=f' class="dot{server}"')]
+    parts += [text(left - 14, top + row * row_height, label, "end") for row, label in enumerate(labels)]
+    for panel, (heading, pairs) in enumerate(panels.items()):
+        parts.append(text(position(panel, 10 ** ((low + high) / 2)), 46, heading, "middle", ' font-weight="bold"'))
+        for tick in (10**power for power in range(low, high + 1)):
+            x = position(panel, tick)
+            parts += [f'<path class="grid" d="M{x} {top - 12}V{bottom}"/>', text(x, bottom + 12, f"{tick:,}", "middle")]
+        for row, pair in enumerate(pairs):
+            y = top + row * row_height
+            parts.append(f'<path class="gap" d="M{position(panel, pair[0])} {y}H{position(panel, pair[1])}"/>')
+            # The figures point away from each other, so that they never overlap.
+            for (value, server), anchor, offset in zip(sorted(zip(pair, (0, 1))), ("end", "start"), (-8, 8)):
+                x = position(panel, value)
+                figure = f"{value:,.0f}" if value >= 10 else f"{value:.1f}"
+                parts.append(dot(server, x, y) + text(x + offset, y, figure, anchor, f' class="dot{server}" font-size="11"'))
+    size = f'width="{width}" height="{bottom + 28}" viewBox="0 0 {width} {bottom + 28}"'
+    return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="12">', *parts, "</svg>\n"])

@@ -57,11 +57,9 @@ class Report:
 def conditions(options):
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     yield f"{CPUS} CPUs ({cpu_model()}) and {memory_gib:.0f} GiB for the servers and the load generator, Linux {os.uname().release}"
-    yield f"cored: commit {commit()}, with {io_methods(options.cored)}"
+    yield f"cored: {release(options.cored)}, commit {commit()}, with {io_methods(options.cored)}"
     if options.baseline:
-        version = subprocess.check_output([options.baseline, "--version"], text=True)
-        release = re.search(r"cored Version: ([\d.]+)", version)[1]
-        yield f"baseline: cored {release}, with {io_methods(options.baseline)}"
+        yield f"baseline: cored {release(options.baseline)}, with {io_methods(options.baseline)}"
     if "etcd" in options.binaries:
         yield subprocess.check_output([options.binaries["etcd"], "--version"], text=True).splitlines()[0]
     limits = "; ".join(f"*{limit}* is {LIMITS[limit]}" for limit in options.limits)
@@ -69,6 +67,10 @@ def conditions(options):
     # Paths mean nothing on another machine.
     arguments = re.sub(r" --(cored|loadgen|etcd-dir|dir|report|baseline)[= ]\S+", "", " ".join(sys.argv[1:]))
     yield f"`perf/run {arguments}`"
+
+
+def release(binary):
+    return re.search(r"cored Version: ([\d.]+)", subprocess.check_output([binary, "--version"], text=True))[1]
 
 
 def io_methods(binary):
