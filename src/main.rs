@@ -8,10 +8,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand as _};
-use cored::allocator::{self, Allocator};
-use cored::node::huge_pages::HugePages;
-use cored::node::logging::{self, print_stderr};
-use cored::node::{self, dev};
+use cored::logging::{self, print_stderr};
+use cored::memory::allocator::{self, Allocator};
+use cored::memory::huge_pages::HugePages;
+use cored::{dev, process, startup};
 use cored_config::{EarlyExit, Level, LogConfig, Notice};
 use cored_disk::{dump, verify};
 use cored_store::types::Revision;
@@ -69,7 +69,7 @@ struct Directories {
 }
 
 fn main() -> ExitCode {
-    node::exit_on_panic();
+    process::exit_on_panic();
     let code = run();
     logging::finish();
     code
@@ -82,10 +82,10 @@ fn run() -> ExitCode {
         return Tool::parse().run();
     }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
-    match cored_config::read(arguments, environment, node::limits::default_cores_max()) {
+    match cored_config::read(arguments, environment, process::limits::default_cores_max()) {
         Ok((config, notices)) => {
             share_full_pages();
-            node::prepare();
+            process::init();
             start_housekeeping();
             if let Err(error) = logging::start(&config.log) {
                 print_stderr(&format!("cored: cannot open the log: {error}\n"));
@@ -94,7 +94,7 @@ fn run() -> ExitCode {
             notices.iter().for_each(log_notice);
             let is_human_readable = logging::is_human_readable(&config.log);
             let silent = !config.log.outputs.iter().any(|output| output == "stderr");
-            match node::run(config) {
+            match startup::run(config) {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(failure) => {
                     let code = failure.code();

@@ -2,8 +2,7 @@
 //! and copying checkpoints, streaming backups, and reading values.
 
 pub(crate) mod backups;
-pub(crate) mod cache;
-pub(crate) mod force_new_cluster;
+mod cache;
 mod priority;
 pub(crate) mod readers;
 pub(crate) mod worker;

@@ -16,7 +16,7 @@ use cored_store::mvcc::checkpoint::ReadError;
 use cored_store::mvcc::{HeldValues, ValueRead};
 
 use super::priority::yield_to_cores;
-use crate::allocator;
+use crate::memory::allocator;
 
 struct Job {
     id: ValueReadId,

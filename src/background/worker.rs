@@ -7,8 +7,6 @@
 //! gracefully and restarts.
 
 use std::io::{self, Write as _};
-use std::os::unix::process::CommandExt as _;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,8 +27,7 @@ use cored_store::types::Revision;
 
 use super::cache;
 use super::priority::enter_background;
-use crate::allocator;
-use crate::node::logging;
+use crate::memory::allocator;
 
 /// The time over which one scrub of the latest checkpoint is spread: 3.4 MB/s for 2 GiB.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(600);
@@ -304,35 +301,6 @@ fn try_copy(
         }
     }
     false
-}
-
-/// Re-executes this binary with the same PID, arguments and environment. Only returns on failure.
-/// `unusable_data` tells the new process why it must not open its data.
-pub(crate) fn restart(unusable_data: Option<&str>) -> io::Error {
-    let mut arguments = std::env::args_os();
-    let name = arguments.next().unwrap_or_default();
-    logging::finish();
-    crate::node::huge_pages::restore();
-    let mut command = Command::new("/proc/self/exe");
-    match unusable_data {
-        Some(why) => command.env(cored_config::UNUSABLE_DATA_VARIABLE, why),
-        None => command.env_remove(cored_config::UNUSABLE_DATA_VARIABLE),
-    };
-    command.arg0(name).args(arguments).exec()
-}
-
-/// After [`restart`], the kernel calls the process `exe`, and `pgrep cored` would miss it. Must be
-/// called on the main thread.
-pub(crate) fn restore_process_name() {
-    const NAME_FILE: &str = "/proc/self/comm";
-    if !std::fs::read(NAME_FILE).is_ok_and(|name| name == b"exe\n") {
-        return;
-    }
-    let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    let Some(name) = program.file_name() else { return };
-    if let Err(error) = std::fs::write(NAME_FILE, name.as_encoded_bytes()) {
-        tracing::warn!(%error, "cannot restore the name of the process");
-    }
 }
 
 fn run(

@@ -17,7 +17,11 @@ use futures_lite::future::or;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::{EngineRequest, Error, seed};
+use super::error::Error;
+use super::seed;
+
+/// A request from the standby thread to the engine.
+pub(super) type EngineRequest = (Request, oneshot::Sender<EngineReply>);
 
 /// Calls to the source, and the clock.
 pub(super) struct SourceClient {

@@ -1,15 +1,7 @@
 //! Runs this cluster as a standby that replicates from a live cluster, the *source*, and can take
 //! over from it.
 //!
-//! ```text
-//! startup       the steps of a member's startup that only a standby has
-//! seed          on first startup, seed the data directory from a snapshot of the source
-//! environment   runs `cored_follow`, which replicates and takes over
-//! proxy         every member proxies client calls to the source
-//! connections   the proxy's connections, one for each client
-//! ```
-//!
-//! The rest runs on one dedicated thread, using [`cored_client`]. The thread has no access
+//! After the [`seed`], it runs on one dedicated thread, using [`cored_client`]. The thread has no access
 //! to the engine: it sends ordinary requests to core 0 ([`serve`]), and the engine checks that each
 //! revision gets the expected number. Standby mode is part of the control state
 //! ([`Standby`](cored_store::standby::Standby)), so it is replicated and survives restarts. Operators
@@ -19,8 +11,7 @@ mod connections;
 mod environment;
 mod error;
 mod proxy;
-mod seed;
-pub(crate) mod startup;
+pub(crate) mod seed;
 
 use std::io;
 use std::path::PathBuf;
@@ -45,12 +36,11 @@ use cored_api::Caller;
 use cored_api::request_queue::RequestQueue;
 use cored_api::status::Status;
 use cored_client::{Client, ClusterIdentity, ClusterPin, Settings};
-use cored_engine::request::Request;
 use cored_net::runtime as executor;
 use cored_store::auth::Permit;
 
 use connections::Connections;
-use environment::{Network, SourceClient};
+use environment::{EngineRequest, Network, SourceClient};
 use proxy::{Body, ProxiedCall};
 
 const COMMANDS_MAX: usize = 8;
@@ -134,9 +124,6 @@ impl Upstream for Source {
     }
 }
 
-/// A request from the standby thread to the engine.
-type EngineRequest = (Request, oneshot::Sender<EngineReply>);
-
 /// Core 0's end of the channels from the standby's thread.
 #[derive(Debug)]
 pub struct EngineRequests {
@@ -146,7 +133,7 @@ pub struct EngineRequests {
 }
 
 /// Spawns the standby thread. Unnamed temporary files are created in `directory`.
-fn start(
+pub(crate) fn start(
     settings: Settings,
     options: Options,
     directory: PathBuf,

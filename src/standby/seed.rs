@@ -23,11 +23,11 @@ use cored_store::standby::{SourceRecord, Standby};
 use cored_store::types::Revision;
 use memmap2::Mmap;
 
-use super::Error;
+use super::error::Error;
 
 /// Seeds `config.data_dir`, which must not contain member data, from the cluster of `client`. Blocks the
 /// thread.
-pub(super) fn copy(config: &Config, client: &Client) -> Result<(), Error> {
+pub(crate) fn copy(config: &Config, client: &Client) -> Result<(), Error> {
     let runtime = runtime()?;
     loop {
         tracing::info!("copying the source");

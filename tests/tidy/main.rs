@@ -15,7 +15,7 @@ const TEST_LINES_MAX: usize = 700;
 
 /// Longer functions do not fit on a screen. The limit applies below these paths.
 const FUNCTION_LINES_MAX: usize = 70;
-const SHORT_FUNCTIONS: &[&str] = &["crates/engine/src/engine/", "crates/disk/src/", "src/node/"];
+const SHORT_FUNCTIONS: &[&str] = &["crates/engine/src/engine/", "crates/disk/src/", "src/"];
 
 /// A release's section of the changelog. Details belong in the documentation and the Git history.
 const RELEASE_WORDS_MAX: usize = 600;

@@ -27,7 +27,7 @@ const RULES: &[(&str, &str)] = &[
     ("crates/disk/ wal/", "simulation kill-nine full-disk capacity"),
     ("src/background/", "kill-nine full-disk"),
     ("crates/follow/", "simulation migration"),
-    ("src/standby/", "migration"),
+    ("src/standby/ src/startup/standby", "migration"),
     ("crates/handshake/", "simulation upgrade"),
     ("crates/peer/", "upgrade network"),
     ("crates/client/", "ctl migration drop-in"),
@@ -40,7 +40,7 @@ const RULES: &[(&str, &str)] = &[
     ("crates/metrics/", "deploy page"),
     ("crates/conditions/", "simulation deploy page network"),
     ("crates/ctl/", "ctl migration s3 deploy tutorials"),
-    ("src/node/io_methods src/node/core_threads", "pauses kill-nine machines"),
+    ("src/startup/prepare/io_methods src/cores/threads", "pauses kill-nine machines"),
     ("src/ crates/os/", "pauses kill-nine drop-in deploy"),
     // The tests.
     ("crates/sim/ crates/random/", "simulation mutants"),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use cored::node::Failure;
+use cored::failure::Failure;
 use cored_disk::restore::{InitialState, restore};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;

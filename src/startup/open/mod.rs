@@ -1,0 +1,71 @@
+//! The second stage: locks the data directory, and opens what depends on it.
+
+pub(super) mod applicant;
+
+use std::sync::Arc;
+
+use cored_config::tls::Tls;
+use cored_config::{Config, UNUSABLE_DATA_VARIABLE};
+use cored_disk::convert::convert;
+use cored_disk::data_dir::DataDirectory;
+use cored_disk::disk_reserve::{self, DiskReserve, ReserveThread};
+use cored_net::tls::Server;
+
+use super::prepare::Prepared;
+use super::{listen, standby};
+use crate::cluster::bootstrap;
+use crate::failure::{Failure, system};
+use crate::monitoring::conditions::certificates;
+use crate::process::mounts;
+use crate::tls;
+
+pub(super) struct Opened {
+    pub reserve_thread: ReserveThread,
+    pub reserve: DiskReserve,
+    pub network: Network,
+    pub data_dir: DataDirectory,
+    pub prepared: Prepared,
+}
+
+pub(super) struct Network {
+    pub peer_listeners: Vec<cored_peer::Listener>,
+    pub peer_tls: Arc<Tls>,
+    pub client_tls: Option<Server>,
+}
+
+pub(super) fn open(mut prepared: Prepared) -> Result<Opened, Failure> {
+    disk_reserve::fit_to_disk(&mut prepared.config);
+    let config = &prepared.config;
+    let data_dir = open_directory(config)?;
+    let client_tls = tls::for_clients(config)?;
+    let peer_tls = Arc::new(tls::for_peers(config)?);
+    let first_members = data_dir.identity().configuration.members.len();
+    let peer_listeners = listen::listen_for_members(config, &peer_tls, first_members)?;
+    let network = Network { peer_listeners, peer_tls, client_tls };
+    let wal_bytes = config.checkpoint_wal_bytes;
+    let (reserve, reserve_thread) =
+        DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, wal_bytes);
+    Ok(Opened { reserve_thread, reserve, network, data_dir, prepared })
+}
+
+/// Converts, replaces, seeds or creates the data directory, if it needs that.
+fn open_directory(config: &Config) -> Result<DataDirectory, Failure> {
+    // So that a wrong certificate changes nothing.
+    tls::check_certificates(config)?;
+    certificates::read(config);
+    let unusable_data = std::env::var(UNUSABLE_DATA_VARIABLE).ok();
+    if unusable_data.is_none() {
+        convert(config)?;
+        cored_disk::staging::resume(config)?;
+        standby::copy(config)?;
+    }
+    let applies =
+        config.has_auto_membership && (unusable_data.is_some() || applicant::needs_id(config)?);
+    let data_dir = if applies {
+        applicant::create_directory(config, unusable_data)?
+    } else {
+        DataDirectory::open(config, || bootstrap::begin(config).map_err(Failure::from))?
+    };
+    mounts::watch(config, &data_dir).map_err(system("watch the data directory"))?;
+    Ok(data_dir)
+}

@@ -1,0 +1,87 @@
+//! `--force-new-cluster`: lets a member whose cluster has permanently lost its majority continue
+//! alone with its data.
+//!
+//! A new generation of logs gets the entries that remain usable and a membership with only this
+//! member; see `replay::new_cluster`. The switch to it is atomic, and from then on the member starts
+//! normally.
+//!
+//! The flag is rejected if another member responds: the others would continue without this one, and
+//! clients would see two clusters. The new cluster has its own incarnation ID, so its members and
+//! the old ones reject each other.
+
+use std::time::Duration;
+
+use cored_client::{Client, Down, Reason, Settings, probe_peer};
+use cored_config::Config;
+use cored_net::tls;
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::Members;
+
+use crate::cluster::peers;
+use crate::failure::Failure;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Fails if another member is running. A single member is forced too, because its directory may be an
+/// older copy.
+pub(super) fn check(config: &Config, members: &Members) -> Result<(), Failure> {
+    let others: Vec<_> = members.others().map(|member| format!("{:016x}", member.id)).collect();
+    let incarnation = members.configuration.incarnation;
+    let is_same = |theirs: u64| theirs == incarnation || theirs == 0 || incarnation == 0;
+    let responds = |member: &&pb::Member| match peers::cluster_info(config, &member.peer_ur_ls) {
+        Ok(found) => {
+            found.cluster_id == members.cluster_id && is_same(found.configuration.incarnation)
+        }
+        Err(_) => responds_otherwise(config, members.cluster_id, member),
+    };
+    if let Some(member) = members.others().find(responds) {
+        return Err(Failure::OthersRun { member: member.id });
+    }
+    tracing::warn!(
+        cluster_id = format!("{:016x}", members.cluster_id),
+        local_member_id = format!("{:016x}", members.own_id),
+        removed_member_ids = others.join(","),
+        "forcing restart member"
+    );
+    tracing::warn!(
+        "--force-new-cluster uses the revisions of lost writes again, so a client that has seen \
+         those can miss changes without noticing. Restart such clients. `coredctl recover` raises \
+         the revision instead"
+    );
+    Ok(())
+}
+
+/// Whether a member that did not complete the handshake runs nevertheless: it rejects this member's
+/// certificate, or its peer port is blocked while it responds to clients.
+fn responds_otherwise(config: &Config, cluster_id: u64, member: &pb::Member) -> bool {
+    let pair = config.client_tls.client_pair.clone().or(config.client_tls.pair.clone());
+    let client = Client::new(Settings {
+        // Nothing secret is sent, and the response can only stop this member.
+        tls: Some(tls::Files { trusted_ca_file: None, skips_verification: true, pair }),
+        dial_timeout: PROBE_TIMEOUT,
+        command_timeout: PROBE_TIMEOUT,
+        keepalive: (PROBE_TIMEOUT, PROBE_TIMEOUT),
+        send_bytes_max: 1 << 20,
+        receive_bytes_max: 1 << 20,
+        ..Settings::default()
+    });
+    // A shared URL, such as the default one, says nothing about that member.
+    let is_own =
+        |url: &String| config.advertise_client_urls.iter().any(|own| own.to_string() == *url);
+    let responds = async {
+        for url in member.peer_ur_ls.iter().filter(|url| url.starts_with("https://")) {
+            if probe_peer(url, &[], PROBE_TIMEOUT).await {
+                return true;
+            }
+        }
+        for url in member.client_ur_ls.iter().filter(|url| !is_own(url)) {
+            match client.only(url).probe(&pb::MemberListRequest::default()).await {
+                Ok(listed) if listed.header.unwrap_or_default().cluster_id != cluster_id => {}
+                Err(Down::Silent { .. } | Down::Rejected(Reason::NotEtcd, _)) => {}
+                _ => return true,
+            }
+        }
+        false
+    };
+    cored_client::runtime().is_ok_and(|runtime| runtime.block_on(responds))
+}

@@ -1,0 +1,84 @@
+//! Builds the TLS settings from the flags, and generates the certificates that they ask for.
+
+use std::path::PathBuf;
+
+use cored_config::tls::{CertificateFilter, Tls};
+use cored_config::{Config, Url};
+use cored_net::tls::{self, Server};
+
+use crate::failure::Failure;
+
+/// Builds the peer TLS settings. With `--peer-auto-tls` the member generates a self-signed
+/// certificate on first startup, and the flags that restrict accepted certificates are ignored, as
+/// in etcd.
+pub(crate) fn for_peers(config: &Config) -> Result<Tls, Failure> {
+    let given = config.peer_tls.clone();
+    let tls = if given.auto && given.pair.is_none() {
+        if given.requires_certificate() || given.allowed != CertificateFilter::All {
+            tracing::warn!(
+                "with --peer-auto-tls the certificates of other members are not checked"
+            );
+        }
+        let hosts: Vec<_> = config.listen_peer_urls.iter().map(|url| url.host.clone()).collect();
+        let directory = config.data_dir.join("fixtures/peer");
+        let pair = Some(tls::make_self_signed(&directory, &hosts, given.auto_years)?);
+        let Tls { auto, auto_years, min, max, cipher_suites, .. } = given;
+        Tls { pair, auto, auto_years, min, max, cipher_suites, ..Tls::default() }
+    } else {
+        Tls { auto: false, ..given }
+    };
+    if config.listen_peer_urls.iter().any(Url::is_secure) {
+        // Read the files now so that invalid ones fail at startup. They are re-read for each
+        // connection.
+        tls::member(&tls)?;
+    }
+    Ok(tls)
+}
+
+/// Validates the configured certificates without writing anything. Must run before an etcd
+/// directory is converted: otherwise a key that only etcd accepts would leave a directory that
+/// neither server can start from.
+pub(crate) fn check_certificates(config: &Config) -> Result<(), Failure> {
+    if config.client_tls.pair.is_some() {
+        for_clients(config)?;
+    }
+    if config.peer_tls.pair.is_some() && config.listen_peer_urls.iter().any(Url::is_secure) {
+        Server::open(for_peers(config)?)?;
+    }
+    Ok(())
+}
+
+/// The directory of the `--auto-tls` certificate, as in etcd.
+pub(crate) fn own_certificates(config: &Config) -> PathBuf {
+    config.data_dir.join("fixtures/client")
+}
+
+/// Builds the client listeners' TLS settings, or `None` if none uses TLS. With `--auto-tls` the
+/// certificate is generated on first startup.
+pub(crate) fn for_clients(config: &Config) -> Result<Option<Server>, Failure> {
+    let urls = || client_urls(config);
+    if !urls().any(Url::is_secure) {
+        return Ok(None);
+    }
+    let mut tls = config.client_tls.clone();
+    if tls.pair.is_none() {
+        let hosts =
+            urls().filter(|url| !url.is_local()).map(|url| url.host.clone()).collect::<Vec<_>>();
+        tls.pair = Some(tls::make_self_signed(&own_certificates(config), &hosts, tls.auto_years)?);
+    }
+    Ok(Some(Server::open(tls)?))
+}
+
+/// The same for probes during startup. A generated certificate would need the data directory.
+pub(crate) fn for_probes(config: &Config) -> Result<Option<Server>, Failure> {
+    if config.client_tls.pair.is_none() || !client_urls(config).any(Url::is_secure) {
+        return Ok(None);
+    }
+    Ok(Some(Server::open_for_http1(config.client_tls.clone())?))
+}
+
+fn client_urls(config: &Config) -> impl Iterator<Item = &Url> {
+    let lists =
+        [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
+    lists.into_iter().flatten()
+}
