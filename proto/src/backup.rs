@@ -1,5 +1,14 @@
 //! What a client and a server of `Maintenance.Snapshot` share.
 
+/// The error of a member without a quorum. `coredctl` also prints it if its login, which takes a
+/// quorum too, times out.
+pub const WITHOUT_QUORUM: &str = "no leader confirms that this caller may take a backup. If the \
+    other members do not return, stop this one, copy its data directory, run `cored \
+    --force-new-cluster --data-dir COPY --listen-client-urls http://127.0.0.1:12379 \
+    --advertise-client-urls http://127.0.0.1:12379`, and then `coredctl --endpoints 127.0.0.1:12379 \
+    --command-timeout 1h snapshot save FILE`, with --user if needed. If the member has a --wal-dir, \
+    copy that too, and pass the copy";
+
 /// The format of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {

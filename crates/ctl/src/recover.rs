@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use cored_client::Down;
 use cored_disk::survivor::Survivor;
 use cored_proto::etcdserverpb::{Member, StatusRequest, StatusResponse};
 
@@ -17,6 +16,8 @@ use crate::probe::{self, describe, label};
 use crate::restore::{DEFAULT_BUMP, REUSE_RISK};
 use crate::survey::{ProbeResult, Seen, survey};
 use crate::terminal;
+
+const OFFLINE: &str = "If the others are lost, stop the survivors, and pass their data directories: coredctl recover DIR…";
 
 /// Recovers a cluster that has permanently lost its majority.
 ///
@@ -159,14 +160,10 @@ async fn ensure_stopped(context: &Context, members: &[Member], cluster_id: u64) 
     let mut seen = survey(&client, endpoints, members, cluster_id).await;
     // The default endpoint may belong to another cluster on this machine.
     seen.retain(|it| !matches!(it.seen, Seen::Serving(header) if header.cluster_id != cluster_id));
-    if let Some(alive) = seen.iter().find(|it| it.may_serve() || has_no_quorum(it)) {
+    if let Some(alive) = seen.iter().find(|it| it.may_serve() || it.has_no_quorum()) {
         return Err(Failure::Rejected(format!("a member may still be running: {alive}")));
     }
     context.out.lines(&seen)
-}
-
-fn has_no_quorum(result: &ProbeResult) -> bool {
-    matches!(result.seen, Seen::Down(Down::NoQuorum))
 }
 
 /// Fails if a survivor hears one of the `members` that is not `running`.
@@ -189,7 +186,7 @@ async fn compare_running(context: &Context) -> Outcome {
         return out
             .line(format_args!("{} has a leader, so there is nothing to recover.", serving.url));
     }
-    if seen.iter().any(ProbeResult::may_serve) || !seen.iter().any(has_no_quorum) {
+    if seen.iter().any(ProbeResult::may_serve) || !seen.iter().any(ProbeResult::has_no_quorum) {
         let text = format!("cannot tell whether the cluster has a majority: {}", describe(&seen));
         return Err(Failure::new(Code::BadConnection, text));
     }
@@ -197,7 +194,7 @@ async fn compare_running(context: &Context) -> Outcome {
     let mut running = BTreeSet::new();
     for result in &seen {
         let status = async { client.only(&result.url).call(&StatusRequest {}).await.ok() };
-        let Some(status) = (if has_no_quorum(result) { status.await } else { None }) else {
+        let Some(status) = (if result.has_no_quorum() { status.await } else { None }) else {
             out.line(result)?;
             continue;
         };
@@ -210,19 +207,25 @@ async fn compare_running(context: &Context) -> Outcome {
             out.line(format_args!(
                 "{name} has no leader, revision {revision}, and {entries} log entries"
             ))?;
-            survivors.push(((entries, revision), name));
+            survivors.push(Progress { entries, revision, epoch: header.raft_term, name });
         }
     }
-    let Some(((_, revision), best)) = survivors.iter().max() else {
-        let text = "the survivors cannot be compared, because a login takes a majority. If the others are lost, stop the survivors, and pass their data directories: coredctl recover DIR…";
+    if survivors.is_empty() {
+        let text = format!(
+            "the survivors cannot be compared, because a login takes a majority. {OFFLINE}"
+        );
         return Err(Failure::new(Code::BadConnection, text));
-    };
+    }
     ensure_unheard(&client, &members, &running).await?;
     let voters: BTreeSet<u64> =
         members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
     if 2 * running.intersection(&voters).count() > voters.len() {
         return out.line("A majority is running, but has no leader. Do not recover: run `coredctl report` to see who reaches whom.");
     }
+    let Some(Progress { revision, name: best, .. }) = most_advanced(&survivors) else {
+        return out
+            .line(format_args!("The longest logs may be those of a deposed leader. {OFFLINE}"));
+    };
     out.line(format_args!(
         "The best survivor is {best}. {}\n\
          If the other members can come back, start them instead: that loses nothing. Otherwise:\n\
@@ -230,6 +233,23 @@ async fn compare_running(context: &Context) -> Outcome {
          2. On the machine of {best}, run: coredctl recover DATA-DIR",
         possible_loss(*revision)
     ))
+}
+
+/// What a running survivor reports about its data. It is ordered by the length of the logs.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Progress {
+    entries: u64,
+    revision: i64,
+    /// The latest one that it has applied.
+    epoch: u64,
+    name: String,
+}
+
+/// Returns the survivor with the longest logs, unless another is in a later epoch. The additional
+/// entries are then either void or not applied yet, and only the logs show which.
+fn most_advanced(survivors: &[Progress]) -> Option<&Progress> {
+    let longest = survivors.iter().max()?;
+    survivors.iter().all(|other| other.epoch <= longest.epoch).then_some(longest)
 }
 
 fn log_entries(status: &StatusResponse) -> u64 {
@@ -241,4 +261,17 @@ fn log_entries(status: &StatusResponse) -> u64 {
     }
     // 0.6 reports them in `raftIndex`, plus the revision.
     status.raft_index.saturating_sub(status.header.unwrap_or_default().revision.cast_unsigned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deposed_leader_with_long_logs_is_not_the_best_survivor() {
+        let at = |entries, revision, epoch| Progress { entries, revision, epoch, name: "m".into() };
+        assert_eq!(most_advanced(&[at(137, 11, 1), at(85, 16, 2)]), None);
+        assert_eq!(most_advanced(&[at(137, 11, 2), at(85, 16, 2)]), Some(&at(137, 11, 2)));
+        assert_eq!(most_advanced(&[at(80, 11, 1), at(85, 16, 2)]), Some(&at(85, 16, 2)));
+    }
 }

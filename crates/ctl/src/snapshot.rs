@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use cored_client::snapshot::Format;
 use cored_config::{Config, EarlyExit, Url};
+use cored_proto::backup::WITHOUT_QUORUM;
 use cored_proto::etcdserverpb::MemberListRequest;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -17,6 +18,7 @@ use crate::flags::Context;
 use crate::kv::exactly;
 use crate::print::Outcome;
 use crate::restore::{DEFAULT_BUMP, REUSE_RISK};
+use crate::survey::{ProbeResult, survey};
 use crate::{Name, restore, save, status, verify};
 
 /// Manages backups.
@@ -75,7 +77,10 @@ impl Snapshot {
                     Ok(save.await)
                 };
                 let timed_out = |_| Failure::new(Code::Interrupted, "context deadline exceeded");
-                let version = saved.map_err(timed_out)??;
+                let version = match saved.map_err(timed_out).flatten() {
+                    Ok(version) => version,
+                    Err(failure) => return Err(advise_survivor(&client, failure).await),
+                };
                 if native {
                     save::report_backup(&client).await;
                 }
@@ -112,6 +117,20 @@ impl Snapshot {
             }
         }
     }
+}
+
+/// A caller who cannot log in without a quorum never gets the member's own advice.
+async fn advise_survivor(client: &Client, failure: Failure) -> Failure {
+    let settings = client.settings();
+    let text = failure.to_string();
+    if settings.credentials.is_none() || text.contains(WITHOUT_QUORUM) {
+        return failure;
+    }
+    let seen = survey(client, &settings.endpoints, &[], 0).await;
+    if seen.iter().any(ProbeResult::may_serve) || !seen.iter().any(ProbeResult::has_no_quorum) {
+        return failure;
+    }
+    Failure::Command { code: failure.etcd_code(), text, advice: Some(WITHOUT_QUORUM.to_owned()) }
 }
 
 /// Of several endpoints, returns a client of the first whose member is up to date. Without a quorum

@@ -29,6 +29,10 @@ pub enum Seen {
 }
 
 impl ProbeResult {
+    pub fn has_no_quorum(&self) -> bool {
+        matches!(self.seen, Seen::Down(Down::NoQuorum))
+    }
+
     /// Whether the cluster may accept writes, for all that this shows.
     pub fn may_serve(&self) -> bool {
         matches!(self.seen, Seen::Serving(_) | Seen::Down(Down::Rejected(..)) | Seen::OnlyToPeers)

@@ -411,6 +411,22 @@ fn the_survivor_of_silent_peers_names_a_command_that_gives_a_backup() {
     save(alone.port()).expect("a backup");
 }
 
+#[test]
+fn a_caller_who_cannot_log_in_at_a_survivor_gets_the_same_advice() {
+    let cluster = Cluster::start_with_default_timeouts();
+    let port = cluster.ports()[0];
+    enable_for_tenants(port);
+    cluster.members[1..].iter().for_each(|member| member.process.signal(libc::SIGSTOP));
+    let file = cluster.members[0].place.directory.path().join("backup");
+    let user = format!("--user=root:{PASSWORD}");
+    let mut save =
+        common::ctl::command(&[port], &[&user, "--command-timeout=2s", "--dial-timeout=5s"]);
+    save.args(["snapshot", "save"]).arg(file);
+    let advice = "`cored --force-new-cluster --data-dir COPY";
+    let mut is_advised = || common::ctl::output(&mut save).is_err_and(|it| it.contains(advice));
+    wait_until("it gives advice", &mut is_advised);
+}
+
 /// A permit is outdated by any change, even one that does not concern its caller.
 #[test]
 fn concurrent_changes_to_users_do_not_fail_an_administrator() {

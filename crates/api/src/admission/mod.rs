@@ -47,14 +47,8 @@ const TOO_MANY_STRANGERS: Status =
     Status::fixed(Code::ResourceExhausted, "too many open calls without valid credentials");
 
 /// Unlike `Unavailable`, this code keeps etcdctl from retrying indefinitely.
-const NO_QUORUM_FOR_BACKUP: Status = Status::fixed(
-    Code::FailedPrecondition,
-    "no leader confirms that this caller may take a backup. If the other members do not return, \
-     stop this one, copy its data directory, run `cored --force-new-cluster --data-dir COPY \
-     --listen-client-urls http://127.0.0.1:12379 --advertise-client-urls http://127.0.0.1:12379`, \
-     and then `coredctl --endpoints 127.0.0.1:12379 --command-timeout 1h snapshot save FILE`. If it \
-     has a --wal-dir, copy that too, and pass the copy",
-);
+const NO_QUORUM_FOR_BACKUP: Status =
+    Status::fixed(Code::FailedPrecondition, cored_proto::backup::WITHOUT_QUORUM);
 
 fn admit_stranger(call: &Call) -> Result<(), Status> {
     let is_stream = call.method.kind() != Kind::Unary;
