@@ -174,6 +174,7 @@ impl User {
                 let [name] = exactly(&words, &format!("user get command {MISSING_ARGUMENT}"))?;
                 let client = context.client()?;
                 let response = client.call(&AuthUserGetRequest { name: name.clone() }).await?;
+                let name = out.name(name);
                 if detail {
                     out.line(format_args!("User: {name}"))?;
                     for role in response.roles {
