@@ -109,7 +109,12 @@ impl EtcdDirectory {
         let mut last = Cut { index: log.last_index.max(CUT.index), term: log.term.max(CUT.term) };
         if log.restored_members().is_some() {
             last = CUT;
-            cluster_id = restored_cluster_id(cluster_id, snapshot).map_err(corrupt)?;
+            // As in a restore by coredctl, only several members need a reproducible ID.
+            cluster_id = if members.len() == 1 {
+                data_dir::random()
+            } else {
+                restored_cluster_id(cluster_id, snapshot).map_err(corrupt)?
+            };
         }
         let configuration = Configuration { members, ..Configuration::default() };
         Ok((Members { cluster_id, own_id, directory_id: 0, configuration }, last))
