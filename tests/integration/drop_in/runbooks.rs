@@ -315,3 +315,19 @@ fn members_that_etcdutl_restored_form_a_cluster_if_they_have_the_same_state() {
     assert_eq!(number(&found["header"]["revision"]), 1002);
     assert_eq!(client.put("key", "new").expect("a response"), Ok(1003));
 }
+
+#[test]
+#[ignore = "needs an etcd"]
+fn each_single_member_that_etcdutl_restored_is_another_cluster() {
+    let mut server = member_with_backup(Subject::Etcd, false);
+    server.stop();
+    server.place.binary = Subject::Cored.binary();
+    let mut cluster_id = || {
+        shell(Subject::Etcd, &server.place, "rm -r data.etcd; restore data.etcd");
+        server.restart();
+        let id = state(&server).remove(0);
+        server.stop();
+        id
+    };
+    assert_ne!(cluster_id(), cluster_id());
+}
