@@ -6,7 +6,6 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::disk::is_full;
 use crate::names::file_name;
 use crate::owner::Owner;
 
@@ -72,6 +71,11 @@ impl Error {
     ) -> Error {
         Error::Io { op, file: file.into(), offset_bytes, source: Arc::new(source) }
     }
+}
+
+/// Whether the error means that the disk is full or the user's quota is exhausted.
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 fn lane_text(lane: Option<u16>) -> String {

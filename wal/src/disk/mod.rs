@@ -10,6 +10,7 @@ use std::os::fd::BorrowedFd;
 
 use crate::area::{Area, ReceivedPart};
 use crate::buffer::Buffer;
+pub use crate::error::is_full;
 
 pub mod direct;
 
@@ -20,11 +21,6 @@ pub(crate) fn check_write_len(written: usize, bytes: usize) -> io::Result<()> {
     }
     let text = format!("only {written} of {bytes} bytes were written");
     Err(io::Error::new(io::ErrorKind::WriteZero, text))
-}
-
-/// Whether the error means that the disk is full or the user's quota is exhausted.
-pub fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Whether a retry may succeed: the disk [is full](is_full), or the process or system is out of
