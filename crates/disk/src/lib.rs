@@ -8,7 +8,7 @@
 //! functions block, so they must not be called on a core's thread.
 //!
 //! ```text
-//! data_dir         creates and locks it; the member's identity
+//! data_dir         creates and locks it            identity     whose it is
 //! initial_cluster  the first membership, from the flags
 //! logs             opens and replays the logs      checkpoints  checkpoint files
 //! disk_reserve     space for a full disk           survivor     the last of a lost cluster
@@ -31,6 +31,7 @@ pub mod dump;
 mod error;
 pub mod file_system;
 pub mod files;
+mod identity;
 pub mod initial_cluster;
 pub mod logs;
 mod owner;

@@ -29,8 +29,8 @@ use cored_store::probe::{probe, probe_if};
 use cored_store::redo::DecodeError;
 use cored_wal::disk::is_full;
 
-use super::data_dir::identity::{self, Identity};
 use super::file_system::{Access, File, FileSystem};
+use super::identity::{self, Identity};
 use crate::Error;
 use crate::sizing;
 

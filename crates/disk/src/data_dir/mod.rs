@@ -4,8 +4,6 @@
 //! remove. Other files in the data directory are ignored. `docs/formats.md` lists the contents of
 //! `member`.
 
-pub(crate) mod identity;
-
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _};
@@ -28,9 +26,9 @@ use super::logs::{self, Startup, WalDirectory};
 use super::{checkpoints, files};
 use crate::Error;
 use crate::file_system::{FileSystem as _, OsFileSystem};
-use identity::IDENTITY_NEW;
+use crate::identity::IDENTITY_NEW;
 
-pub use identity::{IDENTITY, Identity, read_identity, write};
+pub use crate::identity::{IDENTITY, Identity, read_identity, write};
 
 /// The lock file in `member`. It holds the ID of the last process that has locked it.
 pub const LOCK: &str = "lock";

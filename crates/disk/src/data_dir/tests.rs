@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::identity::FORMAT_MAX;
 use super::*;
+use crate::identity::FORMAT_MAX;
 
 fn config(path: &Path, arguments: &[&str]) -> Config {
     let path = path.display().to_string();

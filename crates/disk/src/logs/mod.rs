@@ -41,7 +41,7 @@ pub use core_log::CoreLog;
 pub use directory::{LogDirectory, WalDirectory};
 pub use startup::{Logs, Startup};
 
-use super::data_dir::Identity;
+use super::identity::Identity;
 use crate::Error;
 
 const _: () = assert!(2 * cored_proto::sizes::REQUEST_BYTES_MAX <= cored_wal::PAYLOAD_BYTES_MAX);

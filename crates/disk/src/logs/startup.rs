@@ -20,8 +20,8 @@ use super::core_log::CoreLog;
 use super::directory::LogDirectory;
 use super::retention::SegmentRetention;
 use crate::Error;
-use crate::data_dir::identity::{self, IDENTITY, Identity};
 use crate::file_system::FileSystem;
+use crate::identity::{self, IDENTITY, Identity};
 
 /// A rewrite waits for the disk whenever this much is queued.
 const REWRITE_QUEUE_BYTES: usize = 4 << 20;
