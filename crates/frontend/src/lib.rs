@@ -19,7 +19,7 @@
 //! grpc              frames, metadata and status      deadline    call timeouts
 //! gzip              compression
 //! raw               single keys over plain HTTP      websocket   JSON streams for browsers
-//! json              the JSON gateway                 endpoints   /health /version /metrics …
+//! gateway, json     the JSON gateway                 endpoints   /health /version /metrics …
 //! body              response bodies                  relay       the body of a streaming call
 //! chunked           the body of a large response     receiving   reads request bodies
 //! shutdown          closes connections on shutdown   frames      batches of gRPC frames
@@ -39,6 +39,7 @@ mod endpoints;
 mod eviction;
 mod footprint;
 mod frames;
+mod gateway;
 pub mod grpc;
 mod gzip;
 mod http2;

@@ -44,7 +44,7 @@ use prost::Message as _;
 use super::body::Body;
 use super::chunked::{ChunkedBody, Format};
 use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
-use super::{CallMeter, ConnectionInfo, Front, Service, grpc, json};
+use super::{CallMeter, ConnectionInfo, Front, Service, gateway, grpc, json};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.
 pub(super) const PATH: &str = "/v3/kv/raw/";
@@ -72,7 +72,7 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
         _ => Ok(not_allowed()),
     };
     let mut response = result.unwrap_or_else(|status| {
-        let mut response = json::failed(&status);
+        let mut response = gateway::failed(&status);
         if status == PRECONDITION_FAILED {
             *response.status_mut() = StatusCode::PRECONDITION_FAILED;
         }

@@ -6,17 +6,15 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use cored_api::status::{Code, Status};
-use cored_http2::{End, NewRequest, percent_decoded};
+use cored_http2::percent_decoded;
 use http::header::{HeaderMap, HeaderValue, LOCATION};
 use http::{Method as Verb, Request, Response, StatusCode};
 
 use super::access::Sender;
 use super::body::{Body, with_reservation};
-use super::grpc::CallHeaders;
-use super::http2::Exchange;
 use super::listener::Protocols;
 use super::receiving::IncomingBody;
-use super::{ConnectionInfo, Front, Service, endpoints, grpc, json, raw, spawn, websocket};
+use super::{ConnectionInfo, Front, Service, endpoints, gateway, grpc, raw, websocket};
 
 /// Longer paths get a 404 instead of a redirect. A redirect echoes the path, so with HPACK a tiny
 /// request could otherwise cause a large response.
@@ -26,38 +24,6 @@ const CROSS_SITE: Status = Status::fixed(
     Code::PermissionDenied,
     "this request comes from a web page whose origin is not listed in --cors",
 );
-
-/// Returns the parsed headers of a valid gRPC call. Starts serving any other HTTP/2 request.
-pub(super) fn of_http2<C: Service>(
-    front: &Rc<Front<C>>,
-    origin: &Rc<ConnectionInfo>,
-    request: &NewRequest,
-    exchange: &Exchange,
-) -> Option<CallHeaders> {
-    let head = &request.head;
-    let path = head.get(":path").and_then(|path| std::str::from_utf8(path).ok());
-    let is_method = || path.is_some_and(|path| front.methods.contains_key(path));
-    let rejection = match origin.offer {
-        Protocols::All | Protocols::Grpc if head.get("content-type").is_some_and(grpc::is_grpc) => {
-            match grpc::parse_headers(front, origin, head) {
-                Ok(headers) => return Some(headers),
-                Err(rejection) => rejection,
-            }
-        }
-        Protocols::Grpc => grpc::wrong_content_type(head),
-        Protocols::All if is_method() => grpc::wrong_content_type(head),
-        _ => {
-            let front = Rc::clone(front);
-            let memory = &origin.memory;
-            let origin = Rc::clone(origin);
-            let response = async move |request| serve(&front, &origin, request).await;
-            spawn(memory, exchange.clone().respond(request.clone(), response));
-            return None;
-        }
-    };
-    exchange.reply(&rejection.into(), None, End::Last);
-    None
-}
 
 /// Serves any non-gRPC request, over HTTP/1.1 or HTTP/2.
 pub(super) async fn serve<C: Service, B: IncomingBody>(
@@ -88,7 +54,7 @@ async fn respond<C: Service, B: IncomingBody>(
         has_certificate: origin.has_certificate,
     };
     if !access.allows(&request, &path, sender) {
-        return json::failed(&CROSS_SITE);
+        return gateway::failed(&CROSS_SITE);
     }
     if is_monitoring {
         return if endpoints::is_monitoring(&path) {
@@ -117,7 +83,7 @@ async fn respond<C: Service, B: IncomingBody>(
         if websocket::is_wanted(&parts) {
             websocket::accept(front, origin, below, parts)
         } else {
-            json::respond(front, origin, below, parts, body).await
+            gateway::respond(front, origin, below, parts, body).await
         }
     } else {
         endpoints::respond(front, origin, &path, request).await

@@ -23,14 +23,15 @@ use super::clock::{Alarm, Clock, TICK};
 use super::close_reason::CloseReason;
 use super::footprint::HEAD_BYTES_MAX;
 use super::grpc::{self, CallHeaders};
+use super::listener::Protocols;
 use super::placement::PERIOD;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Socket};
-use super::{CallMeter, ConnectionInfo, Front, FrontLimits, Service, route, share};
+use super::{CallMeter, ConnectionInfo, Front, FrontLimits, Service, route, share, spawn};
+use exchange::Exchange;
 use moving::StreamingCalls;
 use unary::ParkedCalls;
 
-pub(super) use exchange::Exchange;
 pub(super) use moving::MovedConnection;
 pub(super) use streams::Streams;
 
@@ -498,7 +499,7 @@ impl<C: Service> Driver<'_, C> {
         }
     }
 
-    /// Like [`route::of_http2`], but parses repeated headers only once.
+    /// Like [`route_request`], but parses repeated headers only once.
     #[inline]
     fn call_headers(
         &mut self,
@@ -510,7 +511,7 @@ impl<C: Service> Driver<'_, C> {
             return Some(Rc::clone(headers));
         }
         self.spend(PARSING_BYTES);
-        let headers = Rc::new(route::of_http2(self.front, self.origin, request, exchange)?);
+        let headers = Rc::new(route_request(self.front, self.origin, request, exchange)?);
         if headers.may_be_reused && request.head.len_bytes() <= KNOWN_HEADERS_BYTES_MAX {
             self.known_headers.truncate(KNOWN_HEADERS_MAX - 1);
             self.known_headers.push_front((Rc::clone(&request.head), Rc::clone(&headers)));
@@ -575,4 +576,36 @@ impl Keepalive {
         }
         Ok(())
     }
+}
+
+/// Returns the parsed headers of a valid gRPC call. Starts serving any other HTTP/2 request.
+fn route_request<C: Service>(
+    front: &Rc<Front<C>>,
+    origin: &Rc<ConnectionInfo>,
+    request: &NewRequest,
+    exchange: &Exchange,
+) -> Option<CallHeaders> {
+    let head = &request.head;
+    let path = head.get(":path").and_then(|path| std::str::from_utf8(path).ok());
+    let is_method = || path.is_some_and(|path| front.methods.contains_key(path));
+    let rejection = match origin.offer {
+        Protocols::All | Protocols::Grpc if head.get("content-type").is_some_and(grpc::is_grpc) => {
+            match grpc::parse_headers(front, origin, head) {
+                Ok(headers) => return Some(headers),
+                Err(rejection) => rejection,
+            }
+        }
+        Protocols::Grpc => grpc::wrong_content_type(head),
+        Protocols::All if is_method() => grpc::wrong_content_type(head),
+        _ => {
+            let front = Rc::clone(front);
+            let memory = &origin.memory;
+            let origin = Rc::clone(origin);
+            let response = async move |request| route::serve(&front, &origin, request).await;
+            spawn(memory, exchange.clone().respond(request.clone(), response));
+            return None;
+        }
+    };
+    exchange.reply(&rejection.into(), None, End::Last);
+    None
 }

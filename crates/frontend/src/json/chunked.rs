@@ -19,7 +19,7 @@ pub(crate) struct ChunkedJson {
 }
 
 impl ChunkedJson {
-    pub(super) fn new(shape: &'static Shape, encoding: Encoding) -> ChunkedJson {
+    pub(crate) fn new(shape: &'static Shape, encoding: Encoding) -> ChunkedJson {
         ChunkedJson { shape, encoding, open: Vec::new(), offset: 0 }
     }
 

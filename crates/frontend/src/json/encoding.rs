@@ -2,9 +2,7 @@
 //! `?encoding=utf8`.
 
 use cored_api::http::endpoints;
-use cored_api::status::Status;
-
-use super::invalid;
+use cored_api::status::{Code, Status};
 
 /// Applies to both the request and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +13,7 @@ pub(crate) enum Encoding {
 
 impl Encoding {
     /// Parses the `encoding` query parameter.
-    pub(super) fn of(query: Option<&str>) -> Result<Encoding, Status> {
+    pub(crate) fn of(query: Option<&str>) -> Result<Encoding, Status> {
         match endpoints::values(query.unwrap_or_default(), "encoding").next().as_deref() {
             None | Some("base64") => Ok(Encoding::Base64),
             Some("utf8" | "utf-8") => Ok(Encoding::Utf8),
@@ -24,4 +22,8 @@ impl Encoding {
             }
         }
     }
+}
+
+pub(crate) fn invalid(text: String) -> Status {
+    Status { code: Code::InvalidArgument, message: text.into() }
 }

@@ -40,7 +40,7 @@ static BASE64: [[GeneralPurpose; 2]; 2] = [
 ];
 
 /// Encodes one JSON value as a message of this shape. The error is the text for the client.
-pub(super) fn message(
+pub(crate) fn message(
     json: &[u8],
     shape: &'static Shape,
     encoding: Encoding,

@@ -13,7 +13,7 @@ const EAGER_BYTES_MAX: usize = 1 << 10;
 
 /// Finds the end of the JSON value at the start of a buffer, keeping its scan state between chunks.
 #[derive(Debug, Default)]
-pub(super) struct Splitter {
+pub(crate) struct Splitter {
     scanned_bytes: usize,
     validated_bytes: usize,
     depth: usize,
@@ -24,7 +24,7 @@ pub(super) struct Splitter {
 impl Splitter {
     /// Removes the first value from `buffer`, or returns `None` if it is incomplete. Whitespace
     /// between values is dropped. The caller may only append to `buffer` between calls.
-    pub(super) fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<BytesMut>, String> {
+    pub(crate) fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<BytesMut>, String> {
         skip_whitespace(buffer);
         for (at, &byte) in buffer.iter().enumerate().skip(self.scanned_bytes) {
             match byte {
@@ -61,7 +61,7 @@ fn skip_whitespace(buffer: &mut BytesMut) {
 }
 
 /// Fails if no further input can turn `prefix` into valid JSON.
-pub(super) fn validate_prefix(prefix: &[u8]) -> Result<(), String> {
+pub(crate) fn validate_prefix(prefix: &[u8]) -> Result<(), String> {
     // `serde_json` reports a truncated number such as `1e` as invalid rather than incomplete.
     let end = prefix.iter().rposition(|byte| !b"+-.eE".contains(byte)).map_or(0, |at| at + 1);
     match serde_json::from_slice::<IgnoredAny>(&prefix[..end]) {

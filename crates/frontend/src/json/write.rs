@@ -28,7 +28,7 @@ pub(super) enum Wire<'a> {
 }
 
 /// Appends an encoded message as JSON. On failure, `out` holds partial output.
-pub(super) fn message(
+pub(crate) fn message(
     mut bytes: &[u8],
     shape: &'static Shape,
     encoding: Encoding,
@@ -199,7 +199,7 @@ fn base64(bytes: &[u8], out: &mut BytesMut) {
 }
 
 /// Appends `text` as a JSON string.
-pub(super) fn string(text: &str, out: &mut BytesMut) {
+pub(crate) fn string(text: &str, out: &mut BytesMut) {
     out.put_u8(b'"');
     let mut plain = 0;
     for (at, byte) in text.bytes().enumerate() {
@@ -226,6 +226,6 @@ pub(super) fn string(text: &str, out: &mut BytesMut) {
     out.put_u8(b'"');
 }
 
-pub(super) fn display(text: std::fmt::Arguments<'_>, out: &mut BytesMut) {
+pub(crate) fn display(text: std::fmt::Arguments<'_>, out: &mut BytesMut) {
     std::fmt::Write::write_fmt(out, text).expect("a BytesMut grows");
 }

@@ -38,7 +38,7 @@ use super::body::{Body, with_reservation};
 use super::close_reason::CloseReason;
 use super::shutdown::{Stage, Ticket};
 use super::socket::Socket;
-use super::{ConnectionInfo, Front, Service, endpoints, json};
+use super::{ConnectionInfo, Front, Service, endpoints, gateway};
 use inbox::Inbox;
 use outbox::Outbox;
 
@@ -74,7 +74,7 @@ pub(super) fn accept<C>(
     mut parts: Parts,
 ) -> Response<Body> {
     if !front.routes.contains_key(path) {
-        return json::failed(&json::NOT_FOUND);
+        return gateway::failed(&gateway::NOT_FOUND);
     }
     let key = parts.headers.get(SEC_WEBSOCKET_KEY).map_or(&b""[..], HeaderValue::as_bytes);
     let is_key = BASE64_STANDARD.decode(key).is_ok_and(|key| key.len() == 16);
@@ -129,7 +129,7 @@ pub(super) async fn serve<C: Service>(
         let Upgrade { path, parts } = upgrade;
         let request = inbox.clone();
         let respond = async {
-            let response = json::respond(front, origin, &path, parts, request).await;
+            let response = gateway::respond(front, origin, &path, parts, request).await;
             let body = with_reservation(response, &origin.memory).await.into_body();
             outbox.send(body, origin.memory.partial_request()).await?;
             Ok(inbox.close_code().unwrap_or(CloseCode::Normal))

@@ -10,8 +10,8 @@ use cored_api::stream::{Part, Requests};
 use http::HeaderMap;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
-use super::{ChunkedJson, JsonSchema, encoding_status, error_object, write};
 use crate::chunk::Chunk;
+use crate::json::{ChunkedJson, JsonSchema, encoding_status, error_object, write};
 use crate::relay::StreamEncoder;
 
 const START: &[u8] = b"{\"result\":";
