@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
 pub(crate) const HEAD_BYTES: usize = 9;
 
 /// The largest payload we send or receive. Every peer must accept this size.

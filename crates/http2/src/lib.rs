@@ -25,9 +25,7 @@ mod stream;
 mod table;
 
 pub use connection::{Connection, ConnectionError, Inbox, NewRequest, PeerLimits, Suspended};
-pub use frame::Reason;
+pub use frame::{PREFACE, Reason};
 pub use head::{Head, RequestHead, TIMEOUT_HEADER, percent_decoded};
 pub use stream::{End, StreamReset};
 pub use table::StreamTable;
-
-pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

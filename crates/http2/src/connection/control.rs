@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Buf;
 
 use super::{Connection, ConnectionError, Expecting, Side, WINDOW};
-use crate::PREFACE;
-use crate::frame::{self, Fault, FrameHead, ID_MASK, Reason, number};
+use crate::frame::{self, Fault, FrameHead, ID_MASK, PREFACE, Reason, number};
 use crate::head::{Head, RequestHead};
 use crate::stream::{End, Stream, StreamReset};
 

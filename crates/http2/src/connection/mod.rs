@@ -13,9 +13,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Buf;
 
-use crate::PREFACE;
 use crate::flood_limit::FloodLimit;
-use crate::frame::{self, Fault, FrameHead, HEAD_BYTES, PAYLOAD_MAX, Reason};
+use crate::frame::{self, Fault, FrameHead, HEAD_BYTES, PAYLOAD_MAX, PREFACE, Reason};
 use crate::head::Head;
 use crate::hpack::{Decoder, EncodedHeads, Encoder, HeadCache};
 use crate::stream::{Credit, Stream};

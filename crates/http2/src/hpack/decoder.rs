@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::{DecodeError, FIELD_OVERHEAD, TABLE_BYTES_MAX, huffman, static_table};
+use super::huffman::{self, DecodeError};
+use super::tables::{FIELD_OVERHEAD, STATIC_FIELDS, TABLE_BYTES_MAX};
 use crate::head::Head;
 
 /// Limit on the name bytes copied from the table per block, as a multiple of the maximum header
@@ -120,10 +121,10 @@ impl Decoder {
     #[inline]
     fn entry(&self, index: usize) -> Result<Entry, DecodeError> {
         let index = index.checked_sub(1).ok_or(DecodeError)?;
-        if let Some((name, value)) = static_table::FIELDS.get(index) {
+        if let Some((name, value)) = STATIC_FIELDS.get(index) {
             return Ok(Entry::Static { name, value });
         }
-        let field = self.fields.get(index - static_table::FIELDS.len()).ok_or(DecodeError)?;
+        let field = self.fields.get(index - STATIC_FIELDS.len()).ok_or(DecodeError)?;
         Ok(Entry::Dynamic(*field))
     }
 

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use super::{FIELD_OVERHEAD, TABLE_BYTES_MAX, static_table};
+use super::tables::{FIELD_OVERHEAD, STATIC_FIELDS, TABLE_BYTES_MAX};
 use crate::head::Head;
 
 /// Number of header lists whose encoding is cached.
@@ -73,14 +73,14 @@ impl Encoder {
     /// Appends a field. Returns whether it was already indexed.
     fn field(&mut self, name: &[u8], value: &[u8], may_index: bool, out: &mut Vec<u8>) -> bool {
         let statics =
-            || static_table::FIELDS.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
+            || STATIC_FIELDS.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         if let Some(at) = statics().position(|own| own == (name, value)) {
             integer(out, 0x80, 7, at + 1);
             return true;
         }
         let same = |(own_name, own): &Field| **own_name == *name && **own == *value;
         if let Some(at) = self.fields.iter().position(same) {
-            integer(out, 0x80, 7, static_table::FIELDS.len() + self.fields.len() - at);
+            integer(out, 0x80, 7, STATIC_FIELDS.len() + self.fields.len() - at);
             return true;
         }
         let size = name.len() + value.len() + FIELD_OVERHEAD;

@@ -1,7 +1,9 @@
 //! Huffman decoding of strings (RFC 7541, 5.2 and appendix B). The code is canonical, so the code
 //! lengths determine the codes.
 
-use super::DecodeError;
+/// A header block could not be decoded, so the two tables may have diverged.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct DecodeError;
 
 /// Codes up to this length take a single table lookup. They cover nearly all text.
 const SHORT_BITS: usize = 9;

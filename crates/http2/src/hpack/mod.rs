@@ -5,21 +5,11 @@ mod cache;
 mod decoder;
 mod encoder;
 mod huffman;
-mod static_table;
+mod tables;
 
 pub(crate) use cache::HeadCache;
 pub(crate) use decoder::Decoder;
 pub(crate) use encoder::{EncodedHeads, Encoder};
-
-/// Size of the dynamic table. This is the protocol default; we never advertise another.
-const TABLE_BYTES_MAX: usize = 4096;
-
-/// Per-entry overhead that the RFC adds to the table size.
-const FIELD_OVERHEAD: usize = 32;
-
-/// A header block could not be decoded, so the two tables may have diverged.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct DecodeError;
 
 #[cfg(test)]
 mod tests;
