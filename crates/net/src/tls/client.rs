@@ -14,10 +14,11 @@ use rustls::{
     SupportedProtocolVersion,
 };
 
+use super::algorithms::{provider, versions};
 use super::certificate::Certificate;
 use super::chain::{Purpose, Roots};
 use super::files::Revoked;
-use super::{Error, Session, files, hosts, provider, versions};
+use super::{Error, Session, files, hosts};
 
 /// Which server certificates are accepted.
 #[derive(Clone, Copy, Debug)]

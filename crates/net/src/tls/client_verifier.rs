@@ -8,10 +8,11 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
+use super::algorithms::provider;
 use super::certificate::Certificate;
 use super::chain::{Purpose, Roots};
 use super::files::Revoked;
-use super::{Error, files, hosts, provider};
+use super::{Error, files, hosts};
 
 #[derive(Debug)]
 pub(super) struct ClientVerifier {

@@ -12,10 +12,11 @@ use rustls::server::{Acceptor, ProducesTickets};
 use rustls::sign::SingleCertAndKey;
 use rustls::{CertificateError, HandshakeKind, ServerConfig, ServerConnection};
 
+use super::algorithms::{provider, versions};
 use super::certificate::Certificate;
 use super::client_verifier::ClientVerifier;
 use super::files::{self, FileStamp};
-use super::{Error, hosts, provider, versions};
+use super::{Error, hosts};
 
 const HTTP1: &[u8] = b"http/1.1";
 
