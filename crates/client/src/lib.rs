@@ -26,13 +26,13 @@ mod page;
 mod pin;
 mod probe;
 pub mod revisions;
+mod settings;
 pub mod snapshot;
 
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::time::Duration;
 
-use cored_net::tls;
 use cored_proto::etcdserverpb::watch_request::RequestUnion;
 use cored_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::io::AsyncWriteExt as _;
@@ -50,6 +50,7 @@ pub use cored_proto::call::{
 pub use endpoint::{ChooseProxy, Endpoint, Proxy, Socket};
 pub use pin::ClusterPin;
 pub use probe::probe_peer;
+pub use settings::Settings;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -62,34 +63,6 @@ const WINDOW_BYTES: u32 = 4 << 20;
 
 /// For each endpoint, whether it must not be used. If that is all of them, calls fail.
 pub type Avoided = watch::Receiver<Vec<bool>>;
-
-/// Connection settings. The default has no TLS and no user, and its timeouts and sizes must be set.
-#[derive(Clone, Default)]
-pub struct Settings {
-    /// In the forms of [`Endpoint::new`]. At least one.
-    pub endpoints: Vec<String>,
-    /// Without it, all connections are direct.
-    pub choose_proxy: Option<ChooseProxy>,
-    pub tls: Option<tls::Files>,
-    /// Overrides the host name that server certificates are verified against.
-    pub server_name: Option<String>,
-    /// Whether endpoints with `unix:`, or without a scheme, use TLS.
-    pub tls_by_default: bool,
-    /// The user to authenticate as, if the cluster has authentication enabled.
-    pub credentials: Option<Credentials>,
-    /// An existing token to use instead of authenticating.
-    pub token: Option<String>,
-    pub dial_timeout: Duration,
-    /// Whether a client that has not met its cluster yet fails as soon as the ports of all endpoints
-    /// are closed. Otherwise it waits for a member to start.
-    pub fails_if_closed: bool,
-    /// Timeout for short-running calls.
-    pub command_timeout: Duration,
-    /// Ping interval and ping timeout.
-    pub keepalive: (Duration, Duration),
-    pub send_bytes_max: usize,
-    pub receive_bytes_max: usize,
-}
 
 /// A cluster client that uses one connection at a time.
 pub struct Client {
