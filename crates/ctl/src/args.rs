@@ -1,11 +1,40 @@
 //! Reports invalid command lines in etcdctl's wording. That is also why commands take their
 //! positional arguments as a list of `words`, and count them themselves.
 
+use std::path::Path;
+
 use clap::Args;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::failure::{Code, Failure};
-use crate::{Name, go};
+use crate::go;
+
+/// The name this binary was invoked as.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Name {
+    Coredctl,
+    Etcdctl,
+    Etcdutl,
+}
+
+impl Name {
+    pub fn new() -> Name {
+        let path = std::env::args_os().next().unwrap_or_default();
+        match Path::new(&path).file_name().and_then(|name| name.to_str()) {
+            Some("etcdctl") => Name::Etcdctl,
+            Some("etcdutl") => Name::Etcdutl,
+            _ => Name::Coredctl,
+        }
+    }
+
+    pub fn text(self) -> &'static str {
+        match self {
+            Name::Coredctl => "coredctl",
+            Name::Etcdctl => "etcdctl",
+            Name::Etcdutl => "etcdutl",
+        }
+    }
+}
 
 /// The arguments of a command that accepts none.
 #[derive(Args, Debug)]

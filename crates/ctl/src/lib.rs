@@ -81,7 +81,6 @@ mod verify;
 mod tests;
 
 use std::io::{self, Write as _};
-use std::path::Path;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
@@ -91,6 +90,7 @@ use cored_client as client;
 use cored_config::{ETCD_VERSION, go};
 use cored_disk::backup::{self, bbolt, etcd, native};
 
+use args::Name;
 use failure::{Code, Failure};
 use flags::{Context, Flags};
 use print::Outcome;
@@ -163,33 +163,6 @@ enum Command {
     Options,
     /// Shows the version.
     Version,
-}
-
-/// The name this binary was invoked as.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Name {
-    Coredctl,
-    Etcdctl,
-    Etcdutl,
-}
-
-impl Name {
-    fn new() -> Name {
-        let path = std::env::args_os().next().unwrap_or_default();
-        match Path::new(&path).file_name().and_then(|name| name.to_str()) {
-            Some("etcdctl") => Name::Etcdctl,
-            Some("etcdutl") => Name::Etcdutl,
-            _ => Name::Coredctl,
-        }
-    }
-
-    fn text(self) -> &'static str {
-        match self {
-            Name::Coredctl => "coredctl",
-            Name::Etcdctl => "etcdctl",
-            Name::Etcdutl => "etcdutl",
-        }
-    }
 }
 
 pub fn main() -> ExitCode {
