@@ -14,7 +14,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::{env, fs};
 
-use crate::output;
+use crate::environment::output;
 
 pub struct Cache {
     directory: String,

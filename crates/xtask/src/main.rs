@@ -2,10 +2,11 @@
 //! change needs, and [`run`] runs them. The suites are shell commands: this crate knows nothing
 //! about what they test, and has no dependencies, so that it builds in seconds.
 
-use std::process::{Command, ExitCode, Stdio};
+use std::process::ExitCode;
 use std::{env, io};
 
 mod cache;
+mod environment;
 mod run;
 mod select;
 mod suites;
@@ -80,18 +81,4 @@ fn every_suite() -> impl Iterator<Item = &'static Suite> {
 fn usage() -> io::Error {
     let suites = every_suite().map(|suite| format!("\n  {:<20}{}", suite.name, suite.about));
     io::Error::other(format!("{USAGE}\n\nSuites:{}", suites.collect::<String>()))
-}
-
-fn is_ci() -> bool {
-    env::var_os("CI").is_some()
-}
-
-/// Runs a command, and returns its trimmed output.
-fn output(program: &str, arguments: &[&str]) -> io::Result<String> {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output()?;
-    if !output.status.success() {
-        let error = String::from_utf8_lossy(&output.stderr);
-        return Err(io::Error::other(format!("{program} {}: {error}", arguments.join(" "))));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -11,8 +11,8 @@ use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
 use std::{env, fmt, io, thread};
 
+use crate::environment::{is_ci, output};
 use crate::suites::{DEBUG, Mode, Need, ROOT, Suite};
-use crate::{is_ci, output};
 
 const LOGS: &str = "target/xtask/logs";
 

@@ -2,8 +2,8 @@
 
 use std::io;
 
+use crate::environment::{is_ci, output};
 use crate::suites::{SUITES, Suite};
-use crate::{is_ci, output};
 
 const ALWAYS: &str = "lints tests readme instructions";
 
