@@ -3,6 +3,7 @@ mod keepalives;
 pub(crate) mod memory;
 mod model;
 mod moves;
+mod ttls;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -49,20 +50,6 @@ pub fn with_leases(ids: &[i64]) -> World {
 fn put(world: &mut World, key: &str, lease: i64) {
     let put = pb::PutRequest { key: key.to_owned().into(), lease, ..Default::default() };
     let _: pb::PutResponse = world.call("etcdserverpb.KV/Put", &put).expect("puts");
-}
-
-#[test]
-fn the_lease_of_a_replaced_ttl_is_not_revoked_if_a_key_was_attached_meanwhile() {
-    let mut world = with_leases(&[1, 2]);
-    put(&mut world, "a", 1);
-    let mut is_revoked = |id| {
-        let mut call = crate::Call::new(cored_proto::Method::LeaseRevoke, Caller::default());
-        call.revokes_only_if_empty = true;
-        let call = world.start_call(call, pb::LeaseRevokeRequest { id }.encode_to_vec().into());
-        world.outcome(&call).expect("it has completed").is_ok()
-    };
-    assert!(!is_revoked(1));
-    assert!(is_revoked(2));
 }
 
 #[test]
