@@ -2,7 +2,7 @@
 //! streams of the core's clients. W is the watermark.
 //!
 //! A turn is [`Engine::begin`], one [`Engine::step`] per [`Input`], then [`Engine::flush`]. These
-//! do no I/O; they only fill [`Effects`]. The core's drive loop (`node::core`) executes the
+//! do no I/O; they only fill [`Effects`]. The core's drive loop (`cores::drive_loop`) executes the
 //! effects: it appends records to the log, sends messages to other cores and members, and delivers
 //! responses. The simulation runs the same code from a seed. Between two turns, all cores may
 //! change their role together; see [`Engine::wants_role_change`]. On the leader, a request takes

@@ -3,7 +3,7 @@
 //!
 //! Messages between two cores arrive in order. Sending never blocks. The queues need no limit,
 //! because each of the four sources of messages is bounded: client requests, committed entries,
-//! watch events and peer messages (see the server's `src/node/mesh.rs`).
+//! watch events and peer messages (see the server's `src/shared/mesh.rs`).
 
 pub mod checkpoint;
 pub mod confirmation;
