@@ -28,7 +28,6 @@ const SHARING_MODULES: &[(&str, &str)] = &[
 const BACKWARD_IMPORTS: &[(&str, &str)] = &[
     ("crates/api/src/handover", "crates/api/src/auth"),
     ("crates/sim/src/settings", "crates/sim/src/world"),
-    ("crates/store/src/watch/watcher", "crates/store/src/watch/hub"),
 ];
 
 /// The `src` directory of a crate, followed by the names within it.

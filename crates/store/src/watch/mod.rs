@@ -18,6 +18,7 @@ mod response;
 mod round_robin;
 mod run;
 mod slots;
+mod transfer;
 mod watcher;
 
 pub use event::Event;

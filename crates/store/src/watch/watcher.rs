@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::hub::Transfer;
 use super::outflow::Outflow;
+use super::transfer::Transfer;
 use super::{Event, StreamId, WatchInput};
 use crate::auth::Principal;
 use crate::tenants::{WatcherQuota, WatcherSlot};

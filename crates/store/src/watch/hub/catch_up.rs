@@ -5,9 +5,10 @@
 
 use std::ops::RangeInclusive;
 
-use super::{Action, Hub, Transfer, pb, send};
+use super::{Action, Hub, pb, send};
 use crate::mvcc::VersionId;
 use crate::types::Revision;
+use crate::watch::transfer::Transfer;
 use crate::watch::watcher::{Phase, Stream, Watcher};
 use crate::watch::{Event, StreamError, StreamId, WatcherId};
 

@@ -42,7 +42,6 @@ use crate::types::{CoreId, KeyRange, Revision};
 use catch_up::ReadBudget;
 use pin::{HistoryPin, Pin};
 pub use suspension::SuspendedStream;
-pub(super) use transfer::Transfer;
 
 /// The watch ID of responses that address no watcher, or all of a stream's watchers.
 const NO_WATCH_ID: i64 = -1;
