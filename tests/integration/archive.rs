@@ -1,6 +1,6 @@
 //! `coredctl archive` archives a source, and any revision can be restored with the same revision
 //! number, HashKV and leases. The source is cored or, with `--ignored`, etcd
-//! (`CORED_TEST_ETCD=/path/to/etcd`, or the one built by `tests/clients/run`).
+//! (`CORED_TEST_ETCD=/path/to/etcd`, or the one built by `tests/clients/run.sh`).
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,6 +1,6 @@
 //! A standby cluster takes over from a running etcd or cored while clients write, watch, renew
 //! leases and hold locks. The ignored tests need an etcd: `CORED_TEST_ETCD=/path/to/etcd`, or the
-//! one built by `tests/clients/run`.
+//! one built by `tests/clients/run.sh`.
 //!
 //! ```sh
 //! cargo test --test integration follow:: -- --ignored --nocapture

@@ -1,5 +1,5 @@
 //! The current build must open the data directories and restore the backups of the previous release,
-//! and reject older formats with advice. `tests/releases/make` generates the fixtures in
+//! and reject older formats with advice. `tests/releases/make.sh` generates the fixtures in
 //! `tests/releases`: a backup, and the data directory of a killed member.
 
 use std::fs;

@@ -35,7 +35,7 @@ UNIT_MEMLOCK_KIB = int(re.search(r"^LimitMEMLOCK=(\d+)M$", UNIT, re.MULTILINE)[1
 
 @dataclasses.dataclass(frozen=True)
 class Machine:
-    """`release` is a directory of `get-kernels`."""
+    """`release` is a directory of `get-kernels.sh`."""
 
     release: str
     cgroup: int = 2
@@ -54,7 +54,7 @@ def build_initrd(kernel, binaries, path):
     root = path.with_name("root")
     (root / "bin").mkdir(parents=True)
     (root / "modules").mkdir()
-    shutil.copy(pathlib.Path(__file__).with_name("init"), root)
+    shutil.copy(pathlib.Path(__file__).with_name("init.sh"), root / "init")
     shutil.copy(ROOT / "crates/disk/src/convert/fixtures/stopped-3.7.tar.gz", root / "etcd.tar.gz")
     for program in shutil.which("busybox"), binaries / "cored", binaries / "coredctl":
         shutil.copy(program, root / "bin")

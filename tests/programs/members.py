@@ -7,7 +7,7 @@ import time
 
 from harness import MEMBERS, ROOT, Cluster, Process, b64, call, until
 
-# Built by tests/clients/build.
+# Built by tests/clients/build.sh.
 TOOLS = os.path.abspath(os.environ.get("CLIENTS_TOOLS", ROOT / "target/clients"))
 ETCD = f"{TOOLS}/server"
 

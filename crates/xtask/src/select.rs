@@ -61,30 +61,30 @@ const RULES: &[(&str, &str)] = &[
     ("tests/integration/network tests/integration/repair", "network"),
     ("tests/clients/languages/", "languages"),
     (
-        "tests/clients/build tests/clients/tools/",
+        "tests/clients/build.sh tests/clients/tools/",
         "same-as-etcd drop-in migration clients ctl kubernetes programs tutorials",
     ),
     ("tests/clients/", "clients"),
     ("tests/ctl/", "ctl"),
-    ("examples/ tests/examples", "examples"),
-    ("tests/s3", "s3"),
+    ("examples/ tests/examples.py", "examples"),
+    ("tests/s3.py", "s3"),
     ("tests/seaweed.py", "s3 kubelet"),
     ("tests/kubelet/", "kubelet"),
     ("tests/machines/", "machines"),
-    ("tests/h2spec", "http2"),
-    ("tests/cores", "cores"),
-    ("tests/capacity perf/benchmarks/capacity.py perf/common/", "capacity"),
+    ("tests/h2spec.sh", "http2"),
+    ("tests/cores.py", "cores"),
+    ("tests/capacity.py perf/benchmarks/capacity.py perf/common/", "capacity"),
     ("tests/kubernetes/storage/", "kubernetes-storage"),
     ("tests/kubernetes/", "kubernetes"),
     ("tests/programs/", "programs"),
-    ("tests/page tests/browser.py", "page"),
+    ("tests/page.py tests/browser.py", "page"),
     // Everything else.
     ("deploy/chart/", "deploy kubelet"),
     ("deploy/ release/ docs/etcd.md tests/metrics.txt", "deploy"),
     ("docs/recipes.md docs/security.md docs/tenants.md docs/archive.md", "tutorials"),
-    ("docs/migration.md perf/README.md loadgen/ tests/readme", "tutorials"),
+    ("docs/migration.md perf/README.md loadgen/ tests/readme.py", "tutorials"),
     (
-        "tests/integration/ tests/releases/ tests/first-command tests/tidy/main.rs benches/ perf/",
+        "tests/integration/ tests/releases/ tests/first_command.py tests/tidy/main.rs benches/ perf/",
         "",
     ),
     ("tests/instructions/", ""),
@@ -194,7 +194,7 @@ mod tests {
             ["lints", "tests", "simulation", "readme", "instructions"]
         );
         assert_eq!(
-            names(&["crates/sim/src/lib.rs", "tests/clients/languages/run"], 0),
+            names(&["crates/sim/src/lib.rs", "tests/clients/languages/run.py"], 0),
             [
                 "lints",
                 "tests",

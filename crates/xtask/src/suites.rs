@@ -46,21 +46,21 @@ const PREVIOUS_RELEASE: Need = Need {
     steps: &["release_from_git 0.6.0 a1da497084de90580afcace2f6e87b98bc31e82f"],
 };
 const STORAGE_TESTS: Need =
-    Need { name: "storage-tests-build", steps: &["tests/kubernetes/storage/run"] };
+    Need { name: "storage-tests-build", steps: &["tests/kubernetes/storage/run.sh"] };
 /// etcd, its tools, and the tests with its Go client. Go has its own cache outside the clone.
-const ETCD: Need = Need { name: "etcd", steps: &[r#"tests/clients/build "$PWD/target/clients""#] };
+const ETCD: Need = Need { name: "etcd", steps: &[r#"tests/clients/build.sh "$PWD/target/clients""#] };
 const CLIENT_LIBRARIES: Need =
-    Need { name: "client-libraries", steps: &["tests/clients/languages/run"] };
+    Need { name: "client-libraries", steps: &["tests/clients/languages/run.py"] };
 const EXAMPLES: Need = Need {
     name: "examples-build",
     steps: &[
         "debian protoc protobuf-compiler",
         "[ -e /usr/include/google/protobuf/descriptor.proto ] || debian '' libprotobuf-dev",
-        "nice -n 19 tests/examples",
+        "nice -n 19 tests/examples.py",
     ],
 };
 const APPLICATIONS: Need =
-    Need { name: "applications", steps: &["tests/programs/get target/programs"] };
+    Need { name: "applications", steps: &["tests/programs/get.sh target/programs"] };
 /// Compiling it takes minutes, so conda-forge's build is preferred.
 const CARGO_DENY: Need = Need {
     name: "cargo-deny",
@@ -98,7 +98,7 @@ const GUESTS: Need = Need {
         "debian mkfs.ext4 e2fsprogs; debian mkfs.xfs xfsprogs",
         "[ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || debian '' debian-archive-keyring",
         "unpack_debian guests busybox-static runsc",
-        r#"tests/machines/get-kernels "$CACHED/kernels""#,
+        r#"tests/machines/get-kernels.sh "$CACHED/kernels""#,
     ],
 };
 pub const ROOT: Need = Need { name: "root", steps: &["[ $EUID = 0 ]"] };
@@ -227,35 +227,35 @@ pub const SUITES: &[Suite] = &[
         about: "etcd's Go client, etcdctl and backups",
         mode: Mode::Foreground,
         needs: &[DEBUG, ETCD],
-        steps: &["tests/clients/run target/debug/cored"],
+        steps: &["tests/clients/run.sh target/debug/cored"],
     },
     Suite {
         name: "languages",
         about: "clients in Python, Java and JavaScript",
         mode: Mode::Foreground,
         needs: &[DEBUG, CLIENT_LIBRARIES],
-        steps: &["tests/clients/languages/run target/debug/cored"],
+        steps: &["tests/clients/languages/run.py target/debug/cored"],
     },
     Suite {
         name: "examples",
         about: "the programs in examples/",
         mode: Mode::Foreground,
         needs: &[DEBUG, EXAMPLES],
-        steps: &["tests/examples target/debug/cored"],
+        steps: &["tests/examples.py target/debug/cored"],
     },
     Suite {
         name: "s3",
         about: "archives and backups in SeaweedFS, while archivers and the store are killed",
         mode: Mode::Foreground,
         needs: &[DEBUG, S3],
-        steps: &["PATH=$PATH:$CACHED/s3/bin tests/s3 target/debug"],
+        steps: &["PATH=$PATH:$CACHED/s3/bin tests/s3.py target/debug"],
     },
     Suite {
         name: "ctl",
         about: "coredctl under the names of etcd's tools",
         mode: Mode::Foreground,
         needs: &[DEBUG, ETCD],
-        steps: &["tests/ctl/compare target/debug"],
+        steps: &["tests/ctl/compare.py target/debug"],
     },
     Suite {
         name: "http2",
@@ -263,7 +263,7 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Foreground,
         needs: &[DEBUG, CXX],
         steps: &[
-            "tests/h2spec target/debug/cored",
+            "tests/h2spec.sh target/debug/cored",
             // The fuzzer rewrites its corpus, and a suite must not change the sources.
             "cp -p crates/http2/fuzz/corpus.txt target; crates/http2/fuzz/run 20; \
              mv target/corpus.txt crates/http2/fuzz",
@@ -274,14 +274,14 @@ pub const SUITES: &[Suite] = &[
         about: "kube-apiserver and its controllers while leaders are killed",
         mode: Mode::Foreground,
         needs: &[DEBUG, ETCD, API_SERVER],
-        steps: &["KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/run target/debug/cored"],
+        steps: &["KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/run.py target/debug/cored"],
     },
     Suite {
         name: "programs",
         about: "CoreDNS, Patroni, Traefik, Vault and etcd's gRPC proxy",
         mode: Mode::Foreground,
         needs: &[DEBUG, ETCD, APPLICATIONS],
-        steps: &["tests/programs/run target/debug/cored"],
+        steps: &["tests/programs/run.py target/debug/cored"],
     },
     Suite {
         name: "deploy",
@@ -289,7 +289,7 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Foreground,
         needs: &[DEBUG, HELM, IP, MAN, PROMTOOL, SYSTEMD, YAML],
         steps: &[
-            "PATH=$PATH:$CACHED/prometheus/usr/bin tests/deploy target/debug/cored",
+            "PATH=$PATH:$CACHED/prometheus/usr/bin tests/deploy.py target/debug/cored",
             "KUBERNETES_BIN=$CACHED/helm/bin release/check --programs target/debug",
         ],
     },
@@ -298,21 +298,21 @@ pub const SUITES: &[Suite] = &[
         about: "the web UI in a browser",
         mode: Mode::Foreground,
         needs: &[DEBUG, CHROMIUM],
-        steps: &["tests/page target/debug"],
+        steps: &["tests/page.py target/debug"],
     },
     Suite {
         name: "readme",
         about: "the README's first command serves a put, and its quick start works",
         mode: Mode::Foreground,
         needs: &[RELEASE, IP],
-        steps: &["tests/first-command", "tests/readme target/release README.md"],
+        steps: &["tests/first_command.py", "tests/readme.py target/release README.md"],
     },
     Suite {
         name: "instructions",
         about: "the instructions per operation stay within their budgets",
         mode: Mode::Foreground,
         needs: &[RELEASE, VALGRIND],
-        steps: &["tests/instructions/run target/release/cored"],
+        steps: &["tests/instructions/run.py target/release/cored"],
     },
     Suite {
         name: "tutorials",
@@ -320,28 +320,28 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Foreground,
         needs: &[RELEASE, LOADGEN, ETCD, IP],
         steps: &["for page in docs/{recipes,security,tenants,archive,migration}.md perf/README.md
-            do tests/readme target/release $page; done"],
+            do tests/readme.py target/release $page; done"],
     },
     Suite {
         name: "kubernetes-storage",
         about: "Kubernetes' own storage tests",
         mode: Mode::Alone,
         needs: &[RELEASE, STORAGE_TESTS],
-        steps: &["tests/kubernetes/storage/run target/release/cored"],
+        steps: &["tests/kubernetes/storage/run.sh target/release/cored"],
     },
     Suite {
         name: "cores",
         about: "no core does more than twice its share, under each load of the load generator",
         mode: Mode::Alone,
         needs: &[RELEASE, LOADGEN],
-        steps: &["tests/cores target/release"],
+        steps: &["tests/cores.py target/release"],
     },
     Suite {
         name: "capacity",
         about: "Kubernetes' load stays below the limit of a throttled disk",
         mode: Mode::Alone,
         needs: &[ROOT, RELEASE, LOADGEN],
-        steps: &["tests/capacity target/release"],
+        steps: &["tests/capacity.py target/release"],
     },
     Suite {
         name: "kubelet",
@@ -350,7 +350,7 @@ pub const SUITES: &[Suite] = &[
         needs: &[ROOT, IP, RELEASE, PREVIOUS_RELEASE, API_SERVER, HELM, NODE, S3],
         steps: &["for tool in kubernetes helm node s3; do PATH=$CACHED/$tool/bin:$PATH; done
             export PREVIOUS=$CACHED/release-0.6.0
-            DEBIAN=$CACHED/containers tests/kubelet/node target/release tests/kubelet/chart"],
+            DEBIAN=$CACHED/containers tests/kubelet/node.sh target/release tests/kubelet/chart.py"],
     },
     Suite {
         name: "machines",
@@ -358,7 +358,7 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Alone,
         needs: &[ROOT, RELEASE, GUESTS],
         steps: &["PATH=$CACHED/guests/bin:$CACHED/guests/usr/bin:$PATH KERNELS=$CACHED/kernels \
-            tests/machines/run target/release"],
+            tests/machines/run.py target/release"],
     },
     Suite {
         name: "network",

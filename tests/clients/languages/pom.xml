@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Pins the versions of what client.java needs; `run` copies the libraries. -->
+<!-- Pins the versions of what client.java needs; `run.py` copies the libraries. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>cored</groupId>

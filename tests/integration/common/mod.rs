@@ -67,7 +67,7 @@ pub fn is_other_server() -> bool {
     std::env::var_os("CORED_TEST_BINARY").is_some()
 }
 
-/// The etcd binary: `CORED_TEST_ETCD`, or the one built by `tests/clients/run`. Panics if there is
+/// The etcd binary: `CORED_TEST_ETCD`, or the one built by `tests/clients/run.sh`. Panics if there is
 /// none, so callers need `#[ignore = "needs an etcd"]`. `cargo xtask` builds etcd for them.
 pub fn etcd() -> PathBuf {
     let built = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients/server");

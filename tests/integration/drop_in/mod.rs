@@ -6,7 +6,7 @@
 //! cargo test --test integration drop_in:: -- --ignored    # etcd 3.7
 //! ```
 //!
-//! The etcd binary is `CORED_TEST_ETCD`, or the one built by `tests/clients/run`.
+//! The etcd binary is `CORED_TEST_ETCD`, or the one built by `tests/clients/run.sh`.
 
 /// Turns each `fn name(subject: Subject)` into the tests `name::cored` and `name::etcd`.
 macro_rules! on_both {

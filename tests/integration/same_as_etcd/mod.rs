@@ -4,7 +4,7 @@
 //! Each round starts two new servers. In every second round, cored's keys span several shards. When
 //! a response differs, the round is shrunk to fewer and fewer requests, and those remaining are
 //! printed. Needs etcd 3.7: `CORED_TEST_ETCD=/path/to/etcd`, or the one built by
-//! `tests/clients/run`.
+//! `tests/clients/run.sh`.
 //!
 //! cored differs where etcd violates its own guarantees (`docs/etcd.md`). Two such cases need a
 //! follower or a lease that expires during a call, so they are not compared here: transactions with

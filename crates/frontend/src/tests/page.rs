@@ -1,4 +1,4 @@
-//! The web page at `/`. For tests in a real browser, see `tests/page`.
+//! The web page at `/`. For tests in a real browser, see `tests/page.py`.
 
 use super::super::endpoints::INDEX_HTML;
 use super::test_server::TestServer;

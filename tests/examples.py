@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the programs in examples/, all languages together.
 
-Usage: examples [SERVER]     The path of cored or etcd. Without it, they are only built, into target/examples.
+Usage: examples.py [SERVER]     The path of cored or etcd. Without it, they are only built, into target/examples.
 
 Needs Go, pip and protoc.
 """

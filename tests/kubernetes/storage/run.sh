@@ -2,7 +2,7 @@
 # Runs the storage tests of Kubernetes (package storage/etcd3 of k8s.io/apiserver, unchanged) against single members.
 # go.mod pins the versions, and replaces the etcd that these tests embed with server/embed, which starts cored.
 #
-# Usage: run [CORED [TEST FLAGS…]]     for example: run target/debug/cored -test.run TestWatch -test.v
+# Usage: run.sh [CORED [TEST FLAGS…]]     for example: run.sh target/debug/cored -test.run TestWatch -test.v
 # Without arguments it only builds the tests, which takes about six CPU minutes the first time.
 set -euo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd)

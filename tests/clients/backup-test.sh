@@ -1,11 +1,11 @@
 #!/bin/bash
 # Backups in both directions: etcd -> coredctl -> cored -> coredctl and etcdctl -> etcd. HashKV, old revisions, leases
 # and the last compaction must be preserved. The identity of the members must not.
-# Usage: backup-test CORED COREDCTL ETCD ETCDCTL ETCDUTL. It starts and stops its own servers.
+# Usage: backup-test.sh CORED COREDCTL ETCD ETCDCTL ETCDUTL. It starts and stops its own servers.
 set -uo pipefail
 export LC_ALL=C
 unset ETCDCTL_ENDPOINTS
-USAGE='usage: backup-test CORED COREDCTL ETCD ETCDCTL ETCDUTL'
+USAGE='usage: backup-test.sh CORED COREDCTL ETCD ETCDCTL ETCDUTL'
 CORED=$(realpath "${1:?$USAGE}") COREDCTL=$(realpath "${2:?$USAGE}")
 ETCD=$(realpath "${3:?$USAGE}") ETCDCTL=$(realpath "${4:?$USAGE}") ETCDUTL=$(realpath "${5:?$USAGE}")
 HARNESS=$(realpath "$(dirname "$0")/../harness.py")

@@ -1,12 +1,12 @@
 #!/bin/bash
-# Installs the applications for tests/programs/run into DIR. Needs no root and installs nothing system-wide.
-# Usage: get DIR
+# Installs the applications for tests/programs/run.py into DIR. Needs no root and installs nothing system-wide.
+# Usage: get.sh DIR
 #
 # Existing applications are kept. If one cannot be installed, the script installs the others and exits with 1.
 # Needs Go, Python 3 with pip, and micromamba.
 set -uo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd)
-mkdir -p "${1:?usage: get DIR}"
+mkdir -p "${1:?usage: get.sh DIR}"
 DIR=$(cd "$1" && pwd)
 export GOTOOLCHAIN=${GOTOOLCHAIN:-local}
 STATUS=0

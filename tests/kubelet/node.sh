@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs a command on a real Kubernetes node whose control plane runs on cored: node BINARIES COMMAND…
+# Runs a command on a real Kubernetes node whose control plane runs on cored: node.sh BINARIES COMMAND…
 #
 # The node has a kubelet, containerd, kube-proxy and CoreDNS, and the image registry.example/cored:test. Its store is the
 # static pod that kubeadm generates. It lives in its own namespaces, and exits with the command. It changes no cgroup and no
@@ -31,7 +31,7 @@ wrap_tools() {
   chmod +x "$state"/bin/*
 }
 
-import_image() { "$here/image" "registry.example/$1" "${@:2}" | ctr -n k8s.io images import - > /dev/null; }
+import_image() { "$here/image.py" "registry.example/$1" "${@:2}" | ctr -n k8s.io images import - > /dev/null; }
 
 # Runs in the new namespaces: gives the node its own files, sysctls and network.
 isolate() {

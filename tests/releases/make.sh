@@ -1,12 +1,12 @@
 #!/bin/bash
 # Creates the data directory and the backup that tests/integration/old_data.rs opens. Run it once for each release:
 #
-#   tests/releases/make target/release/cored     # writes tests/releases/VERSION.{tar,snap}.gz, some KiB
+#   tests/releases/make.sh target/release/cored     # writes tests/releases/VERSION.{tar,snap}.gz, some KiB
 #
 # The directory contains versions before and after a checkpoint, two compactions, leases and an alarm. Its member was
 # killed. The backup has the state of the checkpoint.
 set -euo pipefail
-SERVER=$(realpath "${1:?usage: make CORED}")
+SERVER=$(realpath "${1:?usage: make.sh CORED}")
 cd "$(dirname "$0")"
 VERSION=$("$SERVER" --version | sed -n 's/^cored Version: //p')
 PORT=${PORT:-12379}

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Archives and backups in a real S3 server: s3 BINARIES [CHECK…]
+"""Archives and backups in a real S3 server: s3.py BINARIES [CHECK…]
 
 `weed`, `age` and `age-keygen` must be in the PATH.
 """

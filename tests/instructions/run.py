@@ -51,9 +51,9 @@ LAYERS = {
 }  # fmt: skip
 
 ADVICE = """\
-To find the cause, compare this table with that of `tests/instructions/run --layers` on the previous commit, or read
+To find the cause, compare this table with that of `tests/instructions/run.py --layers` on the previous commit, or read
 `callgrind_annotate target/instructions/LOAD.callgrind`. If the cost is unavoidable, raise the budget in
-tests/instructions/run, and give both counts and the reason in the commit."""
+tests/instructions/run.py, and give both counts and the reason in the commit."""
 
 
 class Loads:

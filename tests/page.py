@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Opens a member's status page in a headless browser and uses it as a person would.
 
-Usage: page [BINARIES [PICTURES]]     By default target/release, and no pictures.
+Usage: page.py [BINARIES [PICTURES]]     By default target/release, and no pictures.
 
 BINARIES is a directory with cored and coredctl. The script starts three members in a temporary directory. With PICTURES,
 it also saves screenshots of the page under load for the README, which takes a minute longer:
-`page target/release docs/pictures`. They use the system font; Debian's `fonts-noto-core` works well.
+`page.py target/release docs/pictures`. They use the system font; Debian's `fonts-noto-core` works well.
 
 See `browser.py` for the browser. Without one, the test is skipped, or fails in CI.
 """

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Starts a server on free ports in a new directory, and tests it with etcd's Go client, plain HTTP and etcdctl. For
 # cored, also tests backups from etcd to cored and back.
-# Usage: run [SERVER]   SERVER is the path of a `cored` or `etcd` binary; by default, cored is built.
+# Usage: run.sh [SERVER]   SERVER is the path of a `cored` or `etcd` binary; by default, cored is built.
 set -euo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd)
 ROOT=$(cd "$HERE/../.." && pwd)
@@ -13,7 +13,7 @@ if [ -z "$SERVER" ]; then
   cargo build --manifest-path "$ROOT/Cargo.toml" --release --bin cored --bin coredctl
   SERVER=${CARGO_TARGET_DIR:-$ROOT/target}/release/cored
 fi
-"$HERE/build" "$TOOLS"
+"$HERE/build.sh" "$TOOLS"
 
 # The usual temporary directory may be in memory, where O_DIRECT does not work.
 DIR=$(mktemp -d "$TOOLS/run.XXXXXX")
@@ -49,15 +49,15 @@ case $(basename "$SERVER") in cored*) export CLIENTS_SERVER=cored ;; esac
 start --cors '*'
 export CLIENTS_ENDPOINT=127.0.0.1:$CLIENT CLIENTS_PID=$PID
 (cd "$HERE" && "$TOOLS/clients.test" -test.timeout 10m)
-"$HERE/etcdctl-test" "$TOOLS/etcdctl" "$CLIENTS_ENDPOINT"
+"$HERE/etcdctl-test.sh" "$TOOLS/etcdctl" "$CLIENTS_ENDPOINT"
 (cd "$HERE" && CLIENTS_RESTRICTED=1 "$TOOLS/clients.test" -test.timeout 10m -test.run '^Test(Lease|Mutex|Election)')
 kill -0 "$PID" || { echo "the server exited during the client tests" >&2; exit 1; }
 # This server runs without io_uring, as in most containers. etcd ignores the variable.
 CORED_IO=threads start --bcrypt-cost 4 --auth-token-ttl 6
 (cd "$HERE/auth" && CLIENTS_ENDPOINT=127.0.0.1:$CLIENT "$TOOLS/auth.test" -test.timeout 10m)
-"$HERE/tls-test" "$SERVER" "$TOOLS/tls.test" "$TOOLS/etcdctl"
+"$HERE/tls-test.sh" "$SERVER" "$TOOLS/tls.test" "$TOOLS/etcdctl"
 # A build writes cored and coredctl into the same directory.
 case $(basename "$SERVER") in cored*)
-  "$HERE/backup-test" "$SERVER" "$(dirname "$SERVER")/coredctl" "$TOOLS/server" "$TOOLS/etcdctl" "$TOOLS/etcdutl"
+  "$HERE/backup-test.sh" "$SERVER" "$(dirname "$SERVER")/coredctl" "$TOOLS/server" "$TOOLS/etcdctl" "$TOOLS/etcdutl"
   ;;
 esac

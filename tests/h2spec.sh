@@ -1,8 +1,8 @@
 #!/bin/bash
 # Checks the server's HTTP/2 with all cases of h2spec.
-# Usage: h2spec SERVER   SERVER is the path of a `cored` binary. Needs Go.
+# Usage: h2spec.sh SERVER   SERVER is the path of a `cored` binary. Needs Go.
 set -euo pipefail
-SERVER=$(realpath "${1:?usage: h2spec SERVER}")
+SERVER=$(realpath "${1:?usage: h2spec.sh SERVER}")
 TOOLS=${CLIENTS_TOOLS:-$(cd "$(dirname "$0")/.." && pwd)/target/clients}
 HARNESS=$(dirname "$0")/harness.py
 mkdir -p "$TOOLS"

@@ -2,14 +2,14 @@
 """Runs Kubernetes' API server and controllers on a three-member cluster, through a takeover from etcd and two leader
 failures.
 
-Usage: tests/kubernetes/run [CORED]     By default target/debug/cored.
+Usage: tests/kubernetes/run.py [CORED]     By default target/debug/cored.
 
 `kube-apiserver` and `kube-controller-manager` are taken from PATH or from KUBERNETES_BIN. One way to get them, without
 root and without installing anything system-wide:
 
     micromamba create -p DIR -c conda-forge kubernetes-server && export KUBERNETES_BIN=DIR/bin
 
-The cluster starts as a standby of the etcd built by tests/clients/run, or of another cored if there is none. A Deployment
+The cluster starts as a standby of the etcd built by tests/clients/run.sh, or of another cored if there is none. A Deployment
 must produce a ReplicaSet and pods, which needs leases, watches and transactions to work as in etcd. Config maps are written
 continuously during the takeover, a kill of the leader and a graceful shutdown of the next one, with a compaction every few
 seconds. Finally the API server must list every acknowledged config map, and a watch that was open throughout must have

@@ -1,9 +1,9 @@
 #!/bin/bash
-# Builds what tests/clients/run needs into DIR: etcd, etcdctl, etcdutl, and the tests with etcd's Go client.
-# Usage: build DIR
+# Builds what tests/clients/run.sh needs into DIR: etcd, etcdctl, etcdutl, and the tests with etcd's Go client.
+# Usage: build.sh DIR
 set -euo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd)
-TOOLS=${1:?usage: build DIR}
+TOOLS=${1:?usage: build.sh DIR}
 export GOFLAGS=${GOFLAGS:-} GOTOOLCHAIN=${GOTOOLCHAIN:-local}
 
 # The go command tries each download only once.

@@ -1,10 +1,10 @@
 #!/bin/bash
-# Unpacks Debian's cloud kernels without installing them. Usage: get-kernels DIRECTORY
+# Unpacks Debian's cloud kernels without installing them. Usage: get-kernels.sh DIRECTORY
 #
 # DIRECTORY/RELEASE gets `vmlinuz` and `modules/`, unless it exists. Releases are named by their role, so the kernels advance with
 # Debian. Delete a directory to get the current one.
 set -euo pipefail
-mkdir -p "${1:?usage: get-kernels DIRECTORY}"
+mkdir -p "${1:?usage: get-kernels.sh DIRECTORY}"
 kernels=$(realpath "$1")
 exec 9> "$kernels/lock" && flock 9
 scratch=$kernels/scratch

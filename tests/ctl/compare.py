@@ -2,9 +2,9 @@
 """Runs each command in the file `lines` with etcdctl and etcdutl, and with coredctl invoked under those names, and compares
 the output. Also checks the file `transcript` with coredctl under its own name.
 
-Usage: compare BINARIES [PATTERN]
+Usage: compare.py BINARIES [PATTERN]
 
-BINARIES is a directory with cored and coredctl. etcd's tools are the ones built by tests/clients/run. There are two
+BINARIES is a directory with cored and coredctl. etcd's tools are the ones built by tests/clients/run.sh. There are two
 servers with the same flags, one for each side, so that both sides always see the same state. Values that always differ are masked:
 ports, times and lease IDs. With PATTERN, only lines that match it are compared; all are executed.
 """

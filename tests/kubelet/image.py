@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints an image for `ctr images import`: image NAME USER BINARY[,BINARY…] [ARGUMENT…]
+"""Prints an image for `ctr images import`: image.py NAME USER BINARY[,BINARY…] [ARGUMENT…]
 
 Like the image of a release, it has no shell. It has this machine's libraries, so the binaries need no special build.
 """

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks the files in deploy/, and docs/etcd.md, against a cored binary.
 
-Usage: deploy [CORED]     By default target/release/cored.
+Usage: deploy.py [CORED]     By default target/release/cored.
 
 - JSON and YAML can be parsed.
 - Each flag and each variable is one that the help of `cored` or `coredctl` lists.

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Takes one release of the Helm chart through its life, with TLS: node BINARIES chart [EVENT…]
+"""Takes one release of the Helm chart through its life, with TLS: node.sh BINARIES chart.py [EVENT…]
 
 Clients write throughout. After each event, all members vote and have every acknowledged write.
 """
@@ -252,7 +252,7 @@ def releases():
 
 EVENTS = {event.__name__: event for event in (volume, resize, update, restart, restore, releases)}
 
-assert socket.gethostname() == "node", "it must run through tests/kubelet/node"
+assert socket.gethostname() == "node", "it must run through tests/kubelet/node.sh"
 os.chdir(tempfile.mkdtemp(dir="/var/lib"))
 run("age-keygen", "-o", "key")
 STORE = Store(socket.gethostbyname("node"))

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs in gVisor, whose network the host cannot reach: gvisor BINARIES ROUNDS
+"""Runs in gVisor, whose network the host cannot reach: gvisor.py BINARIES ROUNDS
 
 A cluster survives kill -9 under load. Its backup is restored, and a new cluster takes over from it.
 """

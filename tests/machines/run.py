@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Runs cored on other kernels, with power cuts, disk errors and clocks of their own: run BINARIES [SCENARIO…]
+"""Runs cored on other kernels, with power cuts, disk errors and clocks of their own: run.py BINARIES [SCENARIO…]
 
 The short form runs each scenario on the machine that lists it below. With CORED_MACHINE_ROUNDS=N, every scenario runs N rounds
-on every kernel, with both file systems. `cargo xtask machines` provides the tools, and $KERNELS from `get-kernels`. gVisor needs root.
+on every kernel, with both file systems. `cargo xtask machines` provides the tools, and $KERNELS from `get-kernels.sh`. gVisor needs root.
 
 A scenario is a function of a running `Guest` with an empty disk, and of the number of rounds. It returns a summary.
 """
@@ -38,7 +38,7 @@ MACHINES = {
 
 def gvisor(binaries, rounds):
     sandbox = ["runsc", f"--root={os.getcwd()}/runsc", "--network=none", "--ignore-cgroups", "--overlay2=none", "do", "--force-overlay=false"]
-    if subprocess.run([*sandbox, sys.executable, "-B", HERE / "gvisor", binaries, str(rounds)]).returncode != 0:
+    if subprocess.run([*sandbox, sys.executable, "-B", HERE / "gvisor.py", binaries, str(rounds)]).returncode != 0:
         print_log_tails()
         raise AssertionError("the script in the sandbox has failed")
     return f"{rounds} kills"

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Starts a server that uses TLS and requires client certificates, and tests it with etcd's Go client, Go's HTTP client
 # and etcdctl.
-# Usage: tls-test SERVER TEST ETCDCTL   SERVER is `cored` or `etcd`, TEST the binary of `go test -c ./tls`.
+# Usage: tls-test.sh SERVER TEST ETCDCTL   SERVER is `cored` or `etcd`, TEST the binary of `go test -c ./tls`.
 set -euo pipefail
 SERVER=$(realpath "$1") TEST=$(realpath "$2") ETCDCTL=$(realpath "$3")
 HARNESS=$(realpath "$(dirname "$0")/../harness.py")

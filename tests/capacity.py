@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """A short form of `perf/run capacity`, which checks counts instead of times. Needs root.
 
-Usage: capacity DIRECTORY   with cored and cored-loadgen
+Usage: capacity.py DIRECTORY   with cored and cored-loadgen
 
 10,000 nodes send twice as many updates as the disk allows writes. A member that ignored `--disk-iops` would use up that
 limit, and its writes would then wait for the next period of the cgroup.

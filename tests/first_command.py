@@ -2,7 +2,7 @@
 """Runs the README's first command verbatim, with the real cargo. It must serve a put, and exit with 0 on Ctrl-C.
 
 The environment gives the server free ports and a temporary directory, so that a developer's own server is not affected.
-tests/readme covers the defaults.
+tests/readme.py covers the defaults.
 """
 
 import os

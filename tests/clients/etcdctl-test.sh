@@ -1,10 +1,10 @@
 #!/bin/bash
 # Runs the usual etcdctl commands and checks their output.
-# Usage: etcdctl-test ETCDCTL HOST:PORT. It needs a server whose data may be changed.
+# Usage: etcdctl-test.sh ETCDCTL HOST:PORT. It needs a server whose data may be changed.
 set -uo pipefail
 export LC_ALL=C
-CTL=$(realpath "${1:?usage: etcdctl-test ETCDCTL HOST:PORT}")
-export ETCDCTL_ENDPOINTS=${2:?usage: etcdctl-test ETCDCTL HOST:PORT}
+CTL=$(realpath "${1:?usage: etcdctl-test.sh ETCDCTL HOST:PORT}")
+export ETCDCTL_ENDPOINTS=${2:?usage: etcdctl-test.sh ETCDCTL HOST:PORT}
 AT="etcdctl-test/$$/"
 DIR=$(mktemp -d)
 WATCHERS=()

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tests a server with stock clients in other languages, over TLS and with authentication.
 
-Usage: run [SERVER [python|java|node]…]
+Usage: run.py [SERVER [python|java|node]…]
 
 SERVER is the path of a `cored` or `etcd` binary. Without a SERVER, the clients are only installed, into target/clients.
 Without names of languages, all are tested.
@@ -228,7 +228,7 @@ def main():
     for language in languages:
         install(language)
     if not all((TOOLS / name).exists() for name in ("server", "etcdctl")):
-        subprocess.run([HERE.parent / "build", TOOLS], check=True)
+        subprocess.run([HERE.parent / "build.sh", TOOLS], check=True)
     if not SERVER:
         return
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))

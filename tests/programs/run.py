@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """Runs applications that use etcd against a three-member cluster while its members fail and restart.
 
-Usage: tests/programs/run [SERVER [PROGRAM...]]     By default target/debug/cored and all programs.
+Usage: tests/programs/run.py [SERVER [PROGRAM...]]     By default target/debug/cored and all programs.
 
 SERVER can also be etcd, as a baseline. The applications are taken from PROGRAMS_DIR, by default target/programs, where
-`tests/programs/get target/programs` installs them. Missing ones are skipped, or fail in CI.
+`tests/programs/get.sh target/programs` installs them. Missing ones are skipped, or fail in CI.
 
 Each application serves a number that is stored in the cluster. The members are killed, stopped and paused, one at a time
 and all together, and the number is incremented. The application must soon return each new number, and never an older one.

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """Runs the shell blocks of pages in order, as a new user would: in an empty directory, with built binaries.
 
-Usage: readme [BINARIES [PAGE...]]     By default target/release and README.md.
+Usage: readme.py [BINARIES [PAGE...]]     By default target/release and README.md.
 
 BINARIES is a directory with cored, coredctl and cored-loadgen. etcd, etcdctl and etcdutl are the ones built by
-tests/clients/run. Only those that the pages use must exist.
+tests/clients/run.sh. Only those that the pages use must exist.
 
 Rules for pages:
 
@@ -32,7 +32,7 @@ SERVER = re.compile(r"^(cargo run --release|cored( --.*)?|etcd --.*)$", re.DOTAL
 LONG_RUNNING = re.compile(
     r"\b((?:etcdctl|coredctl) (watch|elect|lease keep-alive|archive|make-mirror)|post (watch|election/observe))\b"
 )
-# etcd's binaries, and the names that tests/clients/build gives them.
+# etcd's binaries, and the names that tests/clients/build.sh gives them.
 ETCD = {"etcd": "server", "etcdctl": "etcdctl", "etcdutl": "etcdutl"}
 
 # Replaces cargo, since the binaries are already built.
@@ -41,7 +41,7 @@ case "$*" in
   "run --release") exec cored ;;
   "run --release -p cored-loadgen -- "*) shift 5; exec cored-loadgen "$@" ;;
   "build --release"*) ;;
-  *) echo "tests/readme does not know cargo $*" >&2; exit 2 ;;
+  *) echo "tests/readme.py does not know cargo $*" >&2; exit 2 ;;
 esac
 """
 
