@@ -83,11 +83,8 @@ const RULES: &[(&str, &str)] = &[
     ("deploy/ release/ docs/etcd.md tests/metrics.txt", "deploy"),
     ("docs/recipes.md docs/security.md docs/tenants.md docs/archive.md", "tutorials"),
     ("docs/migration.md perf/README.md loadgen/ tests/readme.py", "tutorials"),
-    (
-        "tests/integration/ tests/releases/ tests/first_command.py tests/tidy/main.rs benches/ perf/",
-        "",
-    ),
-    ("tests/instructions/", ""),
+    ("tests/integration/ tests/releases/ tests/first_command.py tests/tidy/ benches/ perf/", ""),
+    ("tests/instructions/ tests/README.md", ""),
     ("docs/ ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md README.md ROADMAP.md SECURITY.md", ""),
     (".github/ clippy.toml deny.toml rustfmt.toml LICENSE", ""),
 ];

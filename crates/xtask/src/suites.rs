@@ -48,7 +48,8 @@ const PREVIOUS_RELEASE: Need = Need {
 const STORAGE_TESTS: Need =
     Need { name: "storage-tests-build", steps: &["tests/kubernetes/storage/run.sh"] };
 /// etcd, its tools, and the tests with its Go client. Go has its own cache outside the clone.
-const ETCD: Need = Need { name: "etcd", steps: &[r#"tests/clients/build.sh "$PWD/target/clients""#] };
+const ETCD: Need =
+    Need { name: "etcd", steps: &[r#"tests/clients/build.sh "$PWD/target/clients""#] };
 const CLIENT_LIBRARIES: Need =
     Need { name: "client-libraries", steps: &["tests/clients/languages/run.py"] };
 const EXAMPLES: Need = Need {
@@ -274,7 +275,9 @@ pub const SUITES: &[Suite] = &[
         about: "kube-apiserver and its controllers while leaders are killed",
         mode: Mode::Foreground,
         needs: &[DEBUG, ETCD, API_SERVER],
-        steps: &["KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/run.py target/debug/cored"],
+        steps: &[
+            "KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/run.py target/debug/cored",
+        ],
     },
     Suite {
         name: "programs",
