@@ -276,9 +276,9 @@ impl Forwarding {
                 return Some(id);
             }
             // Deliver this reply without waiting to reach its position. As in etcd, its header then
-            // has this member's own revision.
-            Ok(Reply { body, .. }) if overtakes_entries(&waiting.request, &body, is_open) => {
-                let reply = Reply { revision: reached.revision, body };
+            // has this member's own revision, but never a later one at which a lease may be gone.
+            Ok(Reply { revision, body }) if overtakes_entries(&waiting.request, &body, is_open) => {
+                let reply = Reply { revision: reached.revision.min(revision), body };
                 core.replies.reply_as_follower(id, Ok(reply), fx);
             }
             // Hold the reply until this member has reached its position. The exception is the reply

@@ -590,6 +590,18 @@ fn a_follower_holds_replies_until_it_has_applied_their_control_records() {
 }
 
 #[test]
+fn a_late_renewal_has_no_later_revision_than_at_the_leader() {
+    let mut node = following(None);
+    let id = node.send(0, Request::LeaseKeepAlive { ids: vec![LeaseId(7)] });
+    let (_, requester, _) = node.forwarded();
+    // The member is ahead of the reply, so it may have applied the lease's revocation.
+    let revision = node.order.watermark().prev();
+    let reply = Ok(Reply { revision, body: ReplyBody::Ttls(vec![9]) });
+    node.hear(LEADER, PeerMessage::Reply { requester, reply, others: 0 });
+    assert_eq!(node.replies.remove(&id).expect("a reply").expect("a renewal").revision, revision);
+}
+
+#[test]
 fn a_mismatched_reply_leaves_the_outcome_unknown() {
     let mut node = following(None);
     let id = node.send(0, Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
