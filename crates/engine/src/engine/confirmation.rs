@@ -49,14 +49,13 @@ impl ConfirmationRounds {
         }
     }
 
-    /// Called when a quorum has confirmed the rounds up to `number`. Notifies the cores in
-    /// `running`, unless the confirmation is a late one for an earlier round.
+    /// Called when a quorum has confirmed the round `number`. Raft reports each round only once, and
+    /// ignores late responses to it.
     pub fn ended(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
-        if number >= self.number {
-            for (to, upto) in std::mem::take(&mut self.running) {
-                core.send(to, Message::Confirmed { upto }, fx);
-            }
-            core.want_turn();
+        for (to, upto) in std::mem::take(&mut self.running) {
+            assert_eq!(number, self.number, "only the round in flight can end");
+            core.send(to, Message::Confirmed { upto }, fx);
         }
+        core.want_turn();
     }
 }
