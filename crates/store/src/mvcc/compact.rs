@@ -83,7 +83,6 @@ impl Store {
         self.restart_tallies();
         while self.active.pop_above(through).is_some() {}
         self.highest = self.highest.min(through);
-        self.counts.drop_above(through);
         self.check_invariants();
     }
 

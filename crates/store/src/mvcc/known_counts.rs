@@ -85,10 +85,6 @@ impl KnownCounts {
         all.filter(move |(_, known)| known.at == at && known.range.end == range.end)
     }
 
-    pub(super) fn drop_above(&mut self, through: Revision) {
-        self.0.retain(|known| known.at <= through);
-    }
-
     pub(super) fn keep_within(&mut self, owned: &[KeyRange]) {
         self.0.retain(|known| owned.iter().any(|range| range.covers(&known.range)));
     }
@@ -100,7 +96,7 @@ impl Store {
     }
 
     /// Remembers that `range` has `count` keys at `at`, in place of the previous page's count.
-    /// The store must own the range, and must have applied all its versions up to `at`.
+    /// The store must own the range, and `at` must be committed and applied: a rollback keeps counts.
     pub fn remember_count(&mut self, range: KeyRange, at: Revision, count: usize) {
         let bytes = range.start.len() + range.end.as_ref().map_or(0, Vec::len);
         if bytes > RANGE_BYTES_MAX {

@@ -151,12 +151,12 @@ impl Clock {
         self.insert(id, Lease::new(ttl_s, 0, now_ms));
     }
 
-    /// Resets a lease to its full TTL. Returns `None` if the lease is unknown or has expired, even
-    /// if its keys still exist.
+    /// Resets a lease to its full TTL. Returns `None` if the lease is unknown or has expired. The
+    /// caller must not renew a lease that it is revoking.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<Renewal> {
         self.inherit(id);
         let lease = self.leases.get_mut(&id)?;
-        if lease.is_expiring || lease.deadline_ms <= now_ms {
+        if lease.deadline_ms <= now_ms {
             return None;
         }
         let before = *lease;
