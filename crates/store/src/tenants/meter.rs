@@ -166,13 +166,6 @@ impl WatcherQuota {
     }
 }
 
-impl Clone for WatcherSlot {
-    fn clone(&self) -> WatcherSlot {
-        self.0[Kind::Watchers].add(1);
-        WatcherSlot(Arc::clone(&self.0))
-    }
-}
-
 impl PartialEq for WatcherSlot {
     fn eq(&self, other: &WatcherSlot) -> bool {
         Arc::ptr_eq(&self.0, &other.0)

@@ -74,7 +74,7 @@ pub struct MatchedEvent {
 
 /// An input from a client's watch stream. The transport must pass on no requests while it has sent
 /// only some [parts](Part) of a revision, and none while it has many responses to send.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(PartialEq, Debug)]
 pub enum WatchInput {
     Open(Connection),
     /// The client authenticated as this user.

@@ -103,7 +103,7 @@ pub struct Now {
 }
 
 /// A request from the hub to the engine. Each `Register` and `History` must get exactly one reply.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(PartialEq, Debug)]
 pub enum Action {
     /// Register `watcher` with every shard that owns part of `range`, so that they send it all
     /// future events. The shards also return their existing events starting at `from`, including

@@ -19,7 +19,7 @@ const TURN_WATCHERS_MAX: usize = 2048;
 
 /// The state of a stream that moves to the new hub. It includes neither the responses that were
 /// already sent nor the stream's quota (see `Hub::set_quota`).
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 pub struct SuspendedStream {
     pub principal: Option<Principal>,
     watchers: Vec<SuspendedWatcher>,
@@ -29,7 +29,7 @@ pub struct SuspendedStream {
 }
 
 /// The fields of a [`Watcher`] that move to the other core, and its pin on the history.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Debug, PartialEq)]
 struct SuspendedWatcher {
     id: i64,
     range: KeyRange,
