@@ -243,6 +243,19 @@ mod tests {
     }
 
     #[test]
+    fn a_response_is_estimated_by_the_rows_that_it_can_have() {
+        let estimate = |range_end: &'static str, count_only| {
+            let range_end = range_end.into();
+            let range = pb::RangeRequest { range_end, count_only, ..Default::default() };
+            let success = vec![op(Request::RequestRange(range)); 2];
+            txn_response(&pb::TxnRequest { success, ..Default::default() })
+        };
+        assert_eq!(estimate("", false), 2 * UNKNOWN_ROW_BYTES);
+        assert_eq!(estimate("z", false), RANGE_BYTES);
+        assert_eq!(estimate("z", true), 0);
+    }
+
+    #[test]
     fn an_empty_transaction_is_read_only_but_a_nested_one_is_not() {
         assert!(is_read_only(&pb::TxnRequest::default()));
         assert!(!is_serializable(&pb::TxnRequest::default()), "it may have compares");

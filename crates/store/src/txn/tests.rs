@@ -440,3 +440,16 @@ fn a_sole_key_is_the_whole_footprint() {
     assert_eq!(sole_key(&update("b", put("a", "v"), range("a", ""))), None);
     assert_eq!(sole_key(&pb::TxnRequest::default()), None);
 }
+
+#[test]
+fn only_a_comparison_of_values_is_charged_for_their_size() {
+    let state = state(&[("a", &"v".repeat(100 * crate::work::BYTES_PER_KEY))]);
+    let work_keys = |target: CompareTarget| {
+        let meter = Meter::unlimited();
+        let of_a = pb::Compare { key: "a".into(), target: target as i32, ..Default::default() };
+        compare::holds(&state, &of_a, &meter);
+        meter.used()
+    };
+    assert_eq!(work_keys(CompareTarget::Value), 100);
+    assert_eq!(work_keys(CompareTarget::Mod), 0);
+}

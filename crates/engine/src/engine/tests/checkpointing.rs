@@ -361,3 +361,34 @@ fn small_writes_do_not_wait_for_large_ones() {
     }
     assert!(!backpressure.is_empty(), "large writes wait");
 }
+
+#[test]
+fn a_single_member_with_a_long_log_ends_with_a_checkpoint_once_all_cores_stop() {
+    let mut node = two();
+    node.put(0, "a", "1");
+    node.turn(1, vec![Input::Tick { logged_bytes: 1 << 20, busy_us: 0 }]);
+    node.turn(1, vec![Input::Stop]);
+    node.settle();
+    assert_eq!(node.builds, 0);
+    node.turn(0, vec![Input::Stop]);
+    node.settle();
+    assert!(node.builds == 1 && !node.engines[0].is_drained());
+    node.finish_build();
+    assert!(node.engines.iter().all(Engine::is_drained));
+}
+
+/// The server reserves this much disk space, so that a full member can still delete its keys.
+#[test]
+fn new_keys_need_space_for_their_deletion_until_a_checkpoint_has_them() {
+    let mut node = two();
+    let needed_bytes = |node: &Node| node.engines[0].stats().recovery_bytes;
+    node.put(0, "key", "1");
+    let first_bytes = needed_bytes(&node);
+    node.put(0, "key", "2");
+    assert!(first_bytes > 0 && needed_bytes(&node) == first_bytes);
+    assert_eq!(node.engines[0].stats().put_bytes, 8);
+    node.send(0, Request::Checkpoint);
+    node.settle();
+    node.finish_build();
+    assert_eq!(needed_bytes(&node), 0);
+}

@@ -59,6 +59,15 @@ fn a_full_prefix_rejects_only_writes_that_grow_it() {
 }
 
 #[test]
+fn a_key_that_is_deleted_twice_makes_room_for_only_one() {
+    let mut node = two();
+    node.put(0, "t/a", "1");
+    set(&mut node, Kind::Keys, "t/", 1);
+    let twice = vec![delete_op("t/a"), delete_op("t/a"), put_op("t/b", 0), put_op("t/c", 0)];
+    assert!(is_full(txn(&mut node, twice)));
+}
+
+#[test]
 fn limits_cannot_outgrow_the_memory() {
     let mut node = two();
     set(&mut node, Kind::Keys, "a", 1);
