@@ -25,10 +25,7 @@ const SHARING_MODULES: &[(&str, &str)] = &[
 ];
 
 /// Imports that close a cycle of directories, from the first to the second. Do not add any.
-const BACKWARD_IMPORTS: &[(&str, &str)] = &[
-    ("crates/api/src/handover", "crates/api/src/auth"),
-    ("crates/sim/src/settings", "crates/sim/src/world"),
-];
+const BACKWARD_IMPORTS: &[(&str, &str)] = &[("crates/api/src/handover", "crates/api/src/auth")];
 
 /// The `src` directory of a crate, followed by the names within it.
 type ItemPath = Vec<String>;

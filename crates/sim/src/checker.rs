@@ -25,6 +25,7 @@ use prost::Message as _;
 use super::attribution::{UnknownOutcome, attribute};
 use super::history::History;
 use super::leases::{Leases, Moment};
+use super::slices;
 use super::states::{States, all_leases, digest, keys_of_lease, range};
 use super::stream_checker::StreamChecker;
 use super::violation::{Violation, expect_equal};
@@ -153,9 +154,10 @@ impl Checker {
                     Request::Range(range) => !range.serializable,
                     // Each member serves these from its own state, at its own revision.
                     Request::HashKv { .. } | Request::Status => self.is_alone,
+                    Request::HashContent { .. } | Request::PeerHash { .. } => self.is_alone,
                     Request::Checkpoint | Request::Defragment => self.is_alone,
                     // It reads at a revision that its caller has chosen, and needs no confirmation.
-                    Request::Slice(_) => self.is_alone,
+                    Request::Slice(_) => false,
                     // The leader confirms, but the member does not wait for its entries.
                     Request::ConfirmPermit => self.is_alone,
                     // As in etcd, the leader renews, but the header is the member's own.
@@ -330,11 +332,14 @@ fn check(
             actual.more = reply.more;
             expect_equal("range", &actual, &range(request, states.at(read_at)?))
         }
+        (Request::Slice(slice), ReplyBody::Slice(reply)) => {
+            slices::check(slice, reply, states.at(slice.at)?)
+        }
         (Request::LeaseRevoke { id, .. }, _) => {
             expect_equal("keys of a revoked lease", &keys_of_lease(states.at(at)?, *id).count(), &0)
         }
         (
-            Request::LeaseTimeToLive { id, .. },
+            Request::LeaseTimeToLive { id, keys: true },
             ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, keys, .. }),
         ) => {
             let held: Vec<Bytes> = keys_of_lease(states.at(at)?, *id).cloned().collect();

@@ -127,13 +127,15 @@ fn range_request(random: &mut Random, latest: i64) -> pb::RangeRequest {
             request.revision = latest - latest % 16;
         }
     }
+    // Some requests combine many options, since each combination can take another path.
+    let rarity = if random.one_in(4) { 2 } else { 8 };
     request.count_only = random.one_in(6);
-    request.keys_only = random.one_in(8);
-    if random.one_in(6) {
+    request.keys_only = random.one_in(rarity);
+    if random.one_in(rarity) {
         request.sort_order = random.below(SortOrder::Descend as u64 + 1) as i32;
         request.sort_target = random.below(SortTarget::Value as u64 + 1) as i32;
     }
-    if random.one_in(8) {
+    if random.one_in(rarity) {
         let bound = 1 + random.below(latest.max(1) as u64) as i64;
         match random.below(4) {
             0 => request.min_mod_revision = bound,
@@ -256,9 +258,7 @@ pub(super) fn request(
         9..=11 => Request::Txn(txn(random, value, latest)),
         12..=15 => Request::Range(range_request(random, latest)),
         16 => grant(random, 5),
-        17 if random.one_in(3) => {
-            Request::LeaseRevoke { id: lease(random), forbidden: Arc::default() }
-        }
+        17 if random.one_in(3) => revoke(random),
         17 => keep_alive(random),
         18 if latest > 1 && random.one_in(3) => Request::Compact {
             revision: 1 + random.below(latest as u64) as i64,
@@ -269,8 +269,9 @@ pub(super) fn request(
         18 if random.one_in(4) => Request::Checkpoint,
         18 if random.one_in(4) => Request::Status,
         18 if random.one_in(3) => Request::ConfirmPermit,
+        18 if random.one_in(3) => Request::ReadIndex,
         18 => Request::HashKv { revision: 0 },
-        _ => Request::LeaseTimeToLive { id: lease(random), keys: true },
+        _ => query_leases(random),
     }
 }
 
@@ -301,12 +302,30 @@ fn keep_alive(random: &mut Random) -> Request {
     if random.coin() {
         return Request::LeaseKeepAlive { ids };
     }
-    // As for a user who may write all keys that clients use.
-    let ranges = vec![KeyRange::single(b"forbidden")];
-    Request::CheckedKeepAlive {
-        ids,
-        forbidden: Arc::new(ForbiddenKeys { ranges, ..Default::default() }),
+    Request::CheckedKeepAlive { ids, forbidden: forbidden(random) }
+}
+
+fn revoke(random: &mut Random) -> Request {
+    let forbidden = if random.one_in(3) { forbidden(random) } else { Arc::default() };
+    Request::LeaseRevoke { id: lease(random), forbidden }
+}
+
+fn query_leases(random: &mut Random) -> Request {
+    match random.below(8) {
+        0 => Request::LeaseLeases,
+        1 | 2 => {
+            let leases = if random.one_in(4) { None } else { Some(vec![lease(random)]) };
+            Request::CheckLeaseKeys { leases, forbidden: forbidden(random) }
+        }
+        kind => Request::LeaseTimeToLive { id: lease(random), keys: kind > 3 },
     }
+}
+
+/// The keys that a user may not access. They are the lowest ones, because a revocation in batches
+/// checks only its first batch.
+fn forbidden(random: &mut Random) -> Arc<ForbiddenKeys> {
+    let ranges = vec![KeyRange { start: Vec::new(), end: Some(key(random).to_vec()) }];
+    Arc::new(ForbiddenKeys { ranges, ..Default::default() })
 }
 
 fn about_the_past(random: &mut Random, latest: i64) -> Request {
@@ -318,7 +337,7 @@ fn about_the_past(random: &mut Random, latest: i64) -> Request {
             revision: latest.max(1) + kind as i64 - 1,
             physical: random.one_in(2),
         },
-        3 => Request::HashKv { revision: 0 },
+        3 => Request::HashKv { revision: if random.coin() { 0 } else { revision } },
         4 => Request::LeaseTimeToLive { id: lease(random), keys: true },
         kind => {
             let revision = if kind < 7 { 0 } else { revision };
@@ -346,12 +365,11 @@ fn about_one_key(random: &mut Random, value: Values, latest: i64) -> Request {
 }
 
 fn about_leases(random: &mut Random, value: Values) -> Request {
-    let id = lease(random);
     match random.below(13) {
-        0 | 1 => Request::LeaseRevoke { id, forbidden: Arc::default() },
+        0 | 1 => revoke(random),
         2..=4 => grant(random, 5),
         5 => keep_alive(random),
-        6 => Request::LeaseTimeToLive { id, keys: true },
+        6 => query_leases(random),
         7 | 8 => Request::Put(leased(random, value)),
         9 => limit(random),
         _ => {

@@ -3,8 +3,8 @@
 //! leader for something that the new leader has changed.
 //!
 //! Confirmations are read from the messages between members, not from the engine's state. A round
-//! begins with the first heartbeat that carries its context. It counts once another member has
-//! responded; whether that makes a quorum is left to Raft.
+//! begins with the first heartbeat that carries its context. It counts once another member's
+//! response has arrived; whether that makes a quorum is left to Raft.
 
 use std::collections::BTreeMap;
 
@@ -28,23 +28,25 @@ struct Round {
     context: Bytes,
 }
 
+impl Round {
+    fn of(message: &Message) -> Round {
+        Round { term: message.term, context: message.context.clone() }
+    }
+}
+
 impl Confirmations {
     /// Records a Raft message that a member sends before any client sends `next_request`.
     pub(super) fn on_send(&mut self, message: &Message, next_request: u64) {
-        if message.context.is_empty() {
-            return;
+        if message.msg_type == MessageType::MsgHeartbeat && !message.context.is_empty() {
+            self.rounds.entry(Round::of(message)).or_insert(next_request);
         }
-        let round = Round { term: message.term, context: message.context.clone() };
-        match message.msg_type {
-            MessageType::MsgHeartbeat => {
-                self.rounds.entry(round).or_insert(next_request);
-            }
-            MessageType::MsgHeartbeatResponse => {
-                if let Some(first_later) = self.rounds.get(&round) {
-                    self.confirmed_below = self.confirmed_below.max(*first_later);
-                }
-            }
-            _ => {}
+    }
+
+    pub(super) fn on_arrival(&mut self, message: &Message) {
+        if message.msg_type == MessageType::MsgHeartbeatResponse
+            && let Some(first_later) = self.rounds.get(&Round::of(message))
+        {
+            self.confirmed_below = self.confirmed_below.max(*first_later);
         }
     }
 
@@ -56,8 +58,6 @@ impl Confirmations {
 /// Whether this response to a linearizable request shows the store's state, but took no position.
 pub(super) fn is_read(request: &Request, reply: &Result<Reply, Error>) -> bool {
     match (request, reply) {
-        // It reads at a revision that its caller has chosen.
-        (Request::Slice(_), _) => false,
         (
             Request::LeaseGrant { .. }
             | Request::LeaseRevoke { .. }

@@ -66,6 +66,13 @@ pub(super) struct Point {
     pub(super) no_ops: usize,
 }
 
+/// A logged record that removes a lease, or sets its TTL to 0.
+pub(super) struct Revocation {
+    pub(super) lease: LeaseId,
+    pub(super) at: Position,
+    pub(super) epoch: u64,
+}
+
 /// The index of each entry with the position of its last record.
 type Entries = Vec<(u64, Option<Position>)>;
 
@@ -139,6 +146,29 @@ impl History {
     pub(super) fn is_ending(&self, lease: LeaseId, revision: Revision) -> bool {
         let write = &self.points[self.points.partition_point(|it| it.at.revision < revision)];
         write.control.leases.get(&lease).is_none_or(|it| it.ttl_s == 0)
+    }
+
+    /// The revocations that the history's latest epoch has logged, and that are not in effect yet.
+    pub(super) fn revocations(&self) -> Vec<Revocation> {
+        let epoch = self.latest().control.epoch.number;
+        let mut revocations = Vec::new();
+        for (&(_, of), proposal) in self.proposals.range((self.points.len(), 0)..) {
+            let leases = match &proposal.control {
+                _ if of != epoch => &[],
+                Some(Control::Revoke(leases)) => &leases[..],
+                Some(Control::Grant { lease, ttl_s: 0 }) => std::slice::from_ref(lease),
+                _ => proposal.ends.as_slice(),
+            };
+            let at = proposal.at;
+            revocations.extend(leases.iter().map(|&lease| Revocation { lease, at, epoch }));
+        }
+        revocations
+    }
+
+    /// The keys of the logged writes after position `at`, including uncommitted and void ones.
+    pub(super) fn keys_written_after(&self, at: Position) -> impl Iterator<Item = &Bytes> {
+        let later = self.proposals.range((number(at) + 1, 0)..);
+        later.flat_map(|(_, proposal)| &proposal.writes).map(|write| &write.key)
     }
 
     /// The latest membership version that the leader of lane 0's entry `cut` had logged by then.

@@ -9,7 +9,7 @@ use cored_disk::checkpoints::transfer::{CheckpointSender, Senders};
 use cored_disk::data_dir::Identity;
 use cored_disk::logs::{CoreLog, Logs};
 use cored_engine::lane::LogRecord;
-use cored_engine::order::Order;
+use cored_engine::order::{Order, Pin};
 use cored_engine::request::{Request, RequestId};
 use cored_engine::{
     CoreMessage, Effect, Effects, Engine, EngineSettings, Input, Memory, ValueReadId,
@@ -210,6 +210,8 @@ pub(super) struct Member {
     pub(super) is_rolled_back: bool,
     lanes: u16,
     pub(super) order: Arc<Order>,
+    /// The revision at which clients read slices.
+    pub(super) pin: Option<Pin>,
     pub(super) cores: Vec<Core>,
     pub(super) directory: DataDirectory,
     /// The disk of each core's log.
@@ -304,6 +306,7 @@ impl Member {
             is_rolled_back: false,
             lanes,
             order: Arc::new(Order::new(lanes, 1, Position::START)),
+            pin: None,
             cores: Vec::new(),
             checkpoints: directory.checkpoints(sizes).expect("the directory is empty"),
             jobs: VecDeque::new(),
@@ -573,6 +576,7 @@ impl Member {
         self.senders = Senders::default();
         self.is_replaced = false;
         self.cores.clear();
+        self.pin = None;
         // The disks have space again after a restart.
         self.is_full = false;
         self.memory_fault = None;

@@ -13,7 +13,7 @@ use cored_proto::{authpb, etcdserverpb as pb};
 use cored_store::auth::{self, ROOT};
 use cored_store::format_version::ClusterVersion;
 use cored_store::lease::LoggedLease;
-use cored_store::redo::{Change, Control, Epoch, Write};
+use cored_store::redo::{Change, Control, Epoch, FULL_MEMBER, Write};
 use cored_store::standby::{Standby, StandbyChange};
 use cored_store::tenants::{Kind, Limit};
 use cored_store::types::{LeaseId, Position, Revision};
@@ -111,6 +111,15 @@ impl ControlModel {
         })
     }
 
+    /// The alarms as clients see them.
+    pub(super) fn shown_alarms(&self) -> BTreeSet<(i32, u64)> {
+        let shown = |&(alarm, member): &(i32, u64)| match alarm {
+            FULL_MEMBER => (pb::AlarmType::Nospace as i32, member),
+            _ => (alarm, member),
+        };
+        self.alarms.iter().map(shown).collect()
+    }
+
     /// The limit that applies to `user`: its own, or else the default unless it has the root role.
     pub(super) fn limit_of(&self, user: &Bytes, kind: Kind) -> Option<i64> {
         let own = self.limits.get(user, kind);
@@ -160,6 +169,10 @@ impl ControlModel {
             }
             Control::Alarm { member, alarm, on: false } => {
                 self.alarms.remove(&(*alarm, *member));
+                // Clients see the two as one alarm.
+                if *alarm == pb::AlarmType::Nospace as i32 {
+                    self.alarms.remove(&(FULL_MEMBER, *member));
+                }
             }
             Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
             Control::Standby(_) | Control::Source(_) if !self.standby.is_active => {

@@ -1,4 +1,4 @@
-//! Simulated auth changes. Some runs enable authentication and add users while clients send
+//! Simulated auth changes. Some runs enable authentication and change users while clients send
 //! requests. Each request carries a *permit*, the auth revision at which it was authorized. Once a
 //! change is acknowledged, requests with an earlier permit must be rejected, and a crash must not
 //! undo the change.
@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cored_engine::request::{Reply, Request};
+use cored_proto::authpb::Permission;
 use cored_store::auth::{Command, Hash, Permit, Principal, ROOT, Store};
 use cored_store::types::Revision;
 
@@ -58,7 +59,7 @@ impl Users {
                 Command::UserGrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }
             }
             Some(_) if !auth.is_enabled() => Command::Enable,
-            Some(_) => add(id.to_string()),
+            Some(_) => change_roles(id, auth).unwrap_or_else(|| add(id.to_string())),
         };
         // While authentication is disabled, everything is permitted, so no permit is invalidated.
         if auth.is_enabled() || command == Command::Enable {
@@ -123,5 +124,25 @@ impl Users {
         } else {
             Err(Violation::new("a core does not know a user who was added"))
         }
+    }
+}
+
+/// For most values of `id`, a command that adds, changes, grants or deletes a role.
+fn change_roles(id: u64, auth: &Store) -> Option<Command> {
+    let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
+    let Some(role) = auth.roles().next().map(|role| text(&role.name)) else {
+        return Some(Command::RoleAdd { name: id.to_string() });
+    };
+    match id / 8 % 6 {
+        0 | 1 => {
+            let permission = Permission { key: id.to_string().into(), ..Permission::default() };
+            Some(Command::RoleGrantPermission { role, permission: Some(permission) })
+        }
+        2 => {
+            let user = auth.users().find(|user| !user.roles.contains(&role))?;
+            Some(Command::UserGrantRole { user: text(&user.name), role })
+        }
+        3 => Some(Command::RoleDelete { name: role }),
+        _ => None,
     }
 }

@@ -6,38 +6,53 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cored_engine::request::{
     Error, MemberChange, MemberError, Reply, ReplyBody, Request, TimeToLiveReply,
 };
 use cored_engine::shard::has_range_delete;
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::Permit;
+use cored_store::auth::{AuthError, ForbiddenKeys, Permit};
 use cored_store::redo::Configuration;
+use cored_store::standby::is_fence;
 use cored_store::tenants::Kind;
 use cored_store::txn::{self, TxnError};
-use cored_store::types::Revision;
+use cored_store::types::{LeaseId, Revision};
+use pb::AlarmType;
+use pb::alarm_request::AlarmAction;
 
 use crate::checker::as_txn;
 use crate::client::OWNED_LEASES_MAX;
-use crate::history::Point;
+use crate::history::{History, Point, Revocation};
 use crate::model::ControlModel;
-use crate::states::States;
+use crate::states::{Rows, keys_of_lease};
 
 /// A request, and the part of the history in which it was in progress.
 pub(super) struct Window<'a> {
     pub(super) request: &'a Request,
     pub(super) permit: Permit,
     pub(super) points: &'a [Point],
-    pub(super) states: &'a States,
+    pub(super) history: &'a History,
     /// The memberships that may have been current.
     pub(super) memberships: Vec<&'a Configuration>,
+    /// For a renewal, the revocations that were logged but not in effect when it was sent.
+    pub(super) revocations: Vec<Revocation>,
     pub(super) lanes: usize,
+    /// Whether a member has been short of memory or disk space, or has failed to read a value.
+    pub(super) was_impaired: bool,
+}
+
+/// The keys that a request's leases must not have.
+struct LeaseCheck<'a> {
+    /// `None` stands for all leases.
+    leases: Option<&'a [LeaseId]>,
+    forbidden: &'a ForbiddenKeys,
 }
 
 impl Window<'_> {
     pub(super) fn allows(&self, reply: &Result<Reply, Error>) -> bool {
         match reply {
-            Ok(reply) => self.allows_success(&reply.body),
+            Ok(reply) => self.allows_success(reply),
             Err(Error::Member(error)) => self.allows_member_error(*error),
             // An import is compared with the counter, which the history does not contain.
             Err(_) if matches!(self.request, Request::Import(_)) => true,
@@ -50,6 +65,19 @@ impl Window<'_> {
             Err(Error::Rejected(TxnError::RecordTooLarge)) if has_range_delete(self.request) => {
                 true
             }
+            Err(Error::Rejected(TxnError::Compacted))
+                if matches!(self.request, Request::Slice(_)) =>
+            {
+                self.was_impaired
+            }
+            Err(error @ (Error::NoSpace | Error::Corrupt)) => {
+                self.was_impaired
+                    || self.points.iter().any(|it| self.alarm_error(&it.control) == Some(*error))
+            }
+            Err(Error::Auth(AuthError::PermissionDenied)) if self.lease_check().is_some() => {
+                self.forbidden_keys().next().is_some()
+                    || self.changing_keys().any(|key| self.is_forbidden(key))
+            }
             Err(error @ (Error::Rejected(_) | Error::Auth(_) | Error::LeaseExists)) => {
                 self.any_state(|control, at| self.errors(control, at).contains(&Some(*error)))
             }
@@ -58,7 +86,7 @@ impl Window<'_> {
         }
     }
 
-    fn allows_success(&self, body: &ReplyBody) -> bool {
+    fn allows_success(&self, Reply { revision, body }: &Reply) -> bool {
         let has = |control: &ControlModel, id| control.leases.contains_key(id);
         let has_effect = match (self.request, body) {
             (Request::LeaseGrant { id, .. }, _) => {
@@ -74,24 +102,48 @@ impl Window<'_> {
                 changed == point.control.limits
             }),
             (Request::LeaseRevoke { id, .. }, _) => {
+                let is_permitted = |it: &Point| {
+                    has(&it.control, id)
+                        && !keys_of_lease(self.rows(it), *id).any(|key| self.is_forbidden(key))
+                };
                 self.any_change(|old, new| has(old, id) && !has(new, id))
+                    && self.points.iter().any(is_permitted)
             }
             (Request::Compact { revision, .. }, _) => self
                 .any_change(|old, new| old.compacted.0 < *revision && new.compacted.0 == *revision),
             (
                 Request::LeaseTimeToLive { id, .. },
-                ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, .. }),
-            ) => self.points.iter().any(|point| has(&point.control, id) == (*ttl_s >= 0)),
+                ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, granted_s, .. }),
+            ) => self.points.iter().any(|point| match point.control.leases.get(id) {
+                Some(lease) => lease.ttl_s == *granted_s && (0..=*granted_s).contains(ttl_s),
+                None => *ttl_s == -1,
+            }),
+            (Request::LeaseLeases, ReplyBody::Leases(ids)) => {
+                let mut ids = ids.clone();
+                ids.sort_unstable();
+                self.points.iter().any(|point| point.control.leases.keys().eq(&ids))
+            }
             // An expired lease cannot be renewed, even before its revocation is logged.
             (
                 Request::LeaseKeepAlive { ids } | Request::CheckedKeepAlive { ids, .. },
                 ReplyBody::Ttls(ttls_s),
             ) => {
                 let mut renewed = ids.iter().zip(ttls_s).filter(|(_, ttl_s)| **ttl_s > 0);
-                // A lease that has lost some of its keys has a TTL of 0.
-                renewed.all(|(id, ttl_s)| {
-                    let mut leases = self.points.iter().filter_map(|it| it.control.leases.get(id));
-                    leases.any(|lease| lease.ttl_s == *ttl_s)
+                renewed.all(|(id, ttl_s)| self.allows_renewal(*id, *ttl_s, *revision))
+                    && self.may_pass_search()
+            }
+            (Request::CheckLeaseKeys { .. } | Request::CheckedKeepAlive { .. }, _) => {
+                self.may_pass_search()
+            }
+            (Request::Alarm(request), ReplyBody::Alarms(listed)) => {
+                let alarm = (request.alarm, request.member_id);
+                self.points.iter().any(|Point { control, .. }| match request.action() {
+                    AlarmAction::Activate => control.alarms.contains(&alarm),
+                    AlarmAction::Deactivate => !control.alarms.contains(&alarm),
+                    AlarmAction::Get => {
+                        control.shown_alarms()
+                            == listed.iter().map(|it| (it.alarm, it.member_id)).collect()
+                    }
                 })
             }
             // Every lane must have committed an entry under the new membership (R14).
@@ -110,7 +162,77 @@ impl Window<'_> {
             }
             _ => true,
         };
-        has_effect && self.any_state(|control, at| self.errors(control, at) == [None, None])
+        has_effect
+            && self.points.iter().any(|it| self.alarm_error(&it.control).is_none())
+            && self.any_state(|control, at| self.errors(control, at) == [None, None])
+    }
+
+    /// The error with which the alarms in `control` forbid the request.
+    fn alarm_error(&self, control: &ControlModel) -> Option<Error> {
+        let mut error = None;
+        for (alarm, member_id) in control.shown_alarms() {
+            let alarm = pb::AlarmMember { member_id, alarm };
+            match (alarm.alarm(), self.request.cost_bytes()) {
+                _ if is_fence(&alarm) && self.request.is_renewal() => return Some(Error::Corrupt),
+                (AlarmType::Corrupt, Some(_)) => return Some(Error::Corrupt),
+                (AlarmType::Nospace, Some(1..)) => error = Some(Error::NoSpace),
+                _ => {}
+            }
+        }
+        error
+    }
+
+    /// As in etcd, the lease must still exist at the `revision` in the response's header. Nor is a
+    /// lease renewed whose revocation is logged, unless a new epoch has voided that record.
+    fn allows_renewal(&self, id: LeaseId, ttl_s: i64, revision: Revision) -> bool {
+        let epoch = self.history.latest().control.epoch.number;
+        let revocation = self.revocations.iter().find(|it| it.lease == id && it.epoch == epoch);
+        self.points.iter().any(|point| {
+            // A lease that has lost some of its keys has a TTL of 0.
+            point.control.leases.get(&id).is_some_and(|lease| lease.ttl_s == ttl_s)
+                && point.at.revision >= revision
+                && revocation.is_none_or(|it| point.at > it.at)
+        })
+    }
+
+    /// A search of leases sees uncommitted writes, so it must find only the forbidden keys that
+    /// nothing has written since.
+    fn may_pass_search(&self) -> bool {
+        self.forbidden_keys().all(|key| self.changing_keys().any(|changing| changing == key))
+    }
+
+    /// The forbidden keys that the request's leases had when it was sent.
+    fn forbidden_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let is_checked = |lease: LeaseId| match self.lease_check() {
+            Some(LeaseCheck { leases: Some(leases), .. }) => leases.contains(&lease),
+            _ => lease.is_some(),
+        };
+        let rows = self.rows(&self.points[0]).iter();
+        rows.filter(move |(key, row)| is_checked(row.lease) && self.is_forbidden(key))
+            .map(|(key, _)| key)
+    }
+
+    fn changing_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.history.keys_written_after(self.points[0].at)
+    }
+
+    fn is_forbidden(&self, key: &[u8]) -> bool {
+        let Some(LeaseCheck { forbidden, .. }) = self.lease_check() else { return false };
+        forbidden.ranges.iter().any(|range| range.contains(key))
+    }
+
+    fn lease_check(&self) -> Option<LeaseCheck<'_>> {
+        let (leases, forbidden) = match self.request {
+            Request::LeaseRevoke { id, forbidden } => (Some(std::slice::from_ref(id)), forbidden),
+            Request::CheckedKeepAlive { ids, forbidden } => (Some(&ids[..]), forbidden),
+            Request::CheckLeaseKeys { leases, forbidden } => (leases.as_deref(), forbidden),
+            _ => return None,
+        };
+        Some(LeaseCheck { leases, forbidden })
+    }
+
+    fn rows(&self, point: &Point) -> &Rows {
+        self.history.states().at(point.at.revision).expect("a revision of the history")
     }
 
     /// Whether the request is a grant for a user whose leases are limited.
@@ -149,7 +271,9 @@ impl Window<'_> {
             // Its range was checked when it began.
             Request::Slice(_) => return [None, None],
             Request::Range(range) => read_at(range.revision),
-            Request::HashKv { revision } => read_at(*revision),
+            Request::HashKv { revision }
+            | Request::HashContent { revision }
+            | Request::PeerHash { revision, .. } => read_at(*revision),
             Request::Compact { revision, .. } if *revision <= control.compacted.0 => {
                 rejected(TxnError::Compacted)
             }
@@ -177,7 +301,8 @@ impl Window<'_> {
         at: Revision,
     ) -> Option<TxnError> {
         let leases = control.leases.keys().copied().collect();
-        let mut state = self.states.gather(txn, at, leases).expect("a revision of the history");
+        let states = self.history.states();
+        let mut state = states.gather(txn, at, leases).expect("a revision of the history");
         state.compacted = control.compacted;
         txn::plan(&state, txn).err()
     }
@@ -222,7 +347,10 @@ pub(super) fn needs_leader(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.serializable,
         Request::Status
+        | Request::Slice(_)
         | Request::HashKv { .. }
+        | Request::HashContent { .. }
+        | Request::PeerHash { .. }
         | Request::Watermark
         | Request::Checkpoint
         | Request::Defragment => false,

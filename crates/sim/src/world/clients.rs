@@ -2,15 +2,16 @@
 
 use cored_engine::Input;
 use cored_engine::request::{Error, Reply, Request, RequestId};
+use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
 use cored_store::txn::{Allowance, TxnError};
-use cored_store::types::KeyRange;
+use cored_store::types::{KeyRange, Revision};
 
+use super::settings::Settings;
 use super::{CoreIndex, World};
-use crate::client;
-use crate::settings::Settings;
 use crate::statistics::Name;
 use crate::trace::{Actor, Brief};
+use crate::{client, slices};
 
 /// Clients send no further request while this many have no response, even after a timeout.
 const PENDING_MAX: usize = 40;
@@ -51,11 +52,38 @@ impl World {
         if self.is_down(member) {
             return;
         }
+        if let Request::Range(range) = &request
+            && self.is_due(self.settings.slice_period)
+        {
+            return self.send_slice(place, client, range.clone());
+        }
         // A standby takes its users from the source.
         let has_users = self.has_taken_over();
         let auth = &self.members[place.0].cores[place.1].engine.control().auth;
         let change = has_users.then(|| self.users.change(self.next, auth)).flatten();
         self.send_request_to(place, client, change.unwrap_or(request));
+    }
+
+    /// Reads a part of `range` at the revision that the member has pinned, or at a new one.
+    fn send_slice(&mut self, place: CoreIndex, client: usize, range: pb::RangeRequest) {
+        let is_empty = KeyRange::from_request(&range.key, &range.range_end).is_empty();
+        let is_open = self.members[place.0].cores[place.1].is_open;
+        if is_empty || !is_open || !self.faults.is_injecting || !self.is_checked() {
+            return;
+        }
+        let member = &mut self.members[place.0];
+        if member.pin.is_none() || self.random.one_in(8) {
+            let engine = &member.cores[place.1].engine;
+            let current = engine.position().revision;
+            let oldest = engine.control().compacted.max(Revision::FIRST).min(current);
+            let at = Revision(current.0 - self.random.below(4) as i64).max(oldest);
+            member.pin = member.order.pins().pin(at);
+        }
+        let Some(pin) = member.pin.clone() else { return };
+        let Ok(rows) = self.invariants.history.states().at(*pin) else { return };
+        let request = slices::request(&mut self.random, range, *pin, rows);
+        let id = self.send_request_to(place, client, request);
+        self.pins.insert(id, pin);
     }
 
     /// A request of the workload. The seed makes some kinds rarer, so that the others collide more.

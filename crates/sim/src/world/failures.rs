@@ -113,6 +113,7 @@ impl World {
         let member = &mut self.members[at];
         member.is_removed = member.transport.is_rejected;
         let is_overdue = member.stopping.is_some() && member.stop_by_ms <= self.now_ms;
+        self.overdue_shutdowns += usize::from(is_overdue);
         if member.is_replaced || member.is_removed || is_overdue {
             self.crash(at, Crash::Kill);
         }

@@ -41,6 +41,9 @@ impl World {
         if self.plan.malformed {
             return Ok(());
         }
+        if self.settings.alarm_period > 0 {
+            self.clear_alarms()?;
+        }
         if self.settings.has_roster {
             self.end_faults();
             self.reach_roster()?;
@@ -62,7 +65,7 @@ impl World {
         self.settle()?;
         self.check_conditions_clear()?;
         self.run_until_idle()?;
-        self.check_streams_at_rest()?;
+        self.check_at_rest()?;
         if self.plan.changes && self.random.one_in(if self.settings.has_roster { 2 } else { 4 }) {
             self.change_without_minority()?;
         }
@@ -84,7 +87,7 @@ impl World {
         }
         self.check_leases_expire()?;
         self.check_history_is_compacted()?;
-        self.check_streams_at_rest()?;
+        self.check_at_rest()?;
         let history = &self.invariants.history;
         self.checker.finish(history)?;
         if let Some(following) = &mut self.following {
@@ -115,12 +118,24 @@ impl World {
             self.tick_all(100);
             self.run_until_idle()?;
         }
-        self.digests.clear();
         // Pin the revision, since a lease can expire meanwhile and delete keys.
         let any = self.present().next().expect("the last one is never removed");
         let revision = self.members[any].order.watermark().0;
-        for member in self.present() {
-            self.send_request_to((member, 0), 0, Request::HashKv { revision });
+        let own = self.present().map(|member| (member, Request::HashKv { revision }));
+        self.compare_hashes(own.collect())?;
+        // One member also asks its peers, as its check for corruption does.
+        let of_peers = self.present().map(|at| match self.members[at].id {
+            _ if at == any => (any, Request::HashContent { revision }),
+            member => (any, Request::PeerHash { member, revision, within_ms: 1000 }),
+        });
+        self.compare_hashes(of_peers.collect())
+    }
+
+    /// Sends each request to its member. They must all return the same hash.
+    fn compare_hashes(&mut self, requests: Vec<(usize, Request)>) -> Result<(), EarlyStop> {
+        self.digests.clear();
+        for (member, request) in requests {
+            self.send_to_member(member, 0, request);
             self.run_until_idle()?;
         }
         // An automatic compaction can come between two requests.
@@ -141,7 +156,7 @@ impl World {
             self.run_until_idle()?;
         }
         if self.configuration.members.len() > 1 {
-            match self.random.below(18) {
+            match self.random.below(20) {
                 0 | 1 => self.corrupt_checkpoint()?,
                 2 if self.random.one_in(2) => self.stall_leaders_core()?,
                 2 => self.elect_paused_member()?,
@@ -159,13 +174,16 @@ impl World {
                 14 | 15 => self.transfer_during_requests()?,
                 16 if self.random.one_in(2) => self.remove_needed_voter()?,
                 16 => self.call_isolated_member()?,
-                _ => self.hear_old_leader()?,
+                17 => self.hear_old_leader()?,
+                18 => self.transfer_to_returning_member()?,
+                _ => self.restart_during_requests()?,
             }
             self.run_until_idle()?;
         } else if self.members.len() == 1 {
             match self.random.below(8) {
                 0 => self.void_lease_revocation()?,
                 1 => self.restart_with_lease()?,
+                2 => self.restart_during_requests()?,
                 _ => {}
             }
             self.run_until_idle()?;

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
 use cored_engine::control_state::ControlState;
 use cored_engine::lane::Voters;
 use cored_engine::order::{Order, Role};
@@ -12,20 +11,18 @@ use cored_engine::replay::CheckpointState;
 use cored_engine::request::{Error, Reply, ReplyBody, Request, RequestId};
 use cored_engine::{BackgroundWork, CheckpointBuild, Effect, PeerMessage};
 use cored_store::auth::Permit;
-use cored_store::mvcc::VersionRef;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::redo::Configuration;
 use cored_store::tenants::{Kind, Tenants};
-use cored_store::txn::gathered_state::OwnedRow;
-use cored_store::types::{KeyRange, LaneId, Position, Revision};
+use cored_store::types::{LaneId, Position, Revision};
 
 use super::finish::EarlyStop;
 use super::{CoreIndex, World};
 use crate::confirmations::{self, Confirmations};
-use crate::history::{History, LoggedEntry, Point};
+use crate::history::{History, LoggedEntry, Point, Revocation};
 use crate::member::{Core, Member, Phase};
 use crate::model::ControlModel;
-use crate::states::Rows;
+use crate::shards::{compare_blocks, compare_shard};
 use crate::trace::Brief;
 use crate::verdicts::{Window, needs_leader};
 use crate::violation::{Violation, expect_equal};
@@ -91,6 +88,7 @@ struct RequestStart {
     epoch: u64,
     membership: Configuration,
     permit: Permit,
+    revocations: Vec<Revocation>,
 }
 
 impl World {
@@ -202,17 +200,7 @@ impl World {
                 continue;
             }
             last.lanes.push(lane);
-            let mut found = Vec::new();
-            let ranges: Vec<KeyRange> = control.map.of_lane(lane).collect();
-            for range in &ranges {
-                shard.store().scan(range, Some(at.revision), &mut |version| {
-                    found.push(version);
-                    true
-                });
-            }
-            let rows = history.states().at(at.revision)?.iter();
-            let expected = rows.filter(|(key, _)| control.map.lane_of(key) == lane);
-            compare_keys(format_args!("shard {} at {at}", lane.0), &found, expected)?;
+            compare_shard(shard, lane, control, at, history.states())?;
         }
         Ok(())
     }
@@ -225,8 +213,10 @@ impl World {
             self.members[place.0].cores[place.1].engine.position()
         };
         let epoch = if needs_leader(request) { self.invariants.served_epoch } else { 0 };
-        let start =
-            RequestStart { at, epoch, membership: self.configuration.clone(), permit: id.permit };
+        let membership = self.configuration.clone();
+        let history = &self.invariants.history;
+        let revocations = if request.is_renewal() { history.revocations() } else { Vec::new() };
+        let start = RequestStart { at, epoch, membership, permit: id.permit, revocations };
         self.invariants.requests.insert(id.number, start);
     }
 
@@ -238,7 +228,7 @@ impl World {
         reply: &Result<Reply, Error>,
     ) -> Result<(), Violation> {
         let Invariants { history, requests, confirmations, .. } = &mut self.invariants;
-        let RequestStart { at, epoch, membership, permit } =
+        let RequestStart { at, epoch, membership, permit, revocations } =
             requests.remove(&id).expect("it was sent");
         let request = self.checker.request(id).expect("it was sent");
         let later = history.memberships().iter().filter(|it| it.version > membership.version);
@@ -252,9 +242,19 @@ impl World {
             let reached = self.members[place.0].order.position();
             points = &points[..points.partition_point(|point| point.at <= reached).max(1)];
         }
-        let states = history.states();
-        let window =
-            Window { request, permit, points, states, memberships, lanes: self.lanes.into() };
+        let window = Window {
+            request,
+            permit,
+            points,
+            history,
+            memberships,
+            revocations,
+            lanes: self.lanes.into(),
+            was_impaired: self.was_full
+                || self.has_lacked_memory
+                || self.is_corrupt
+                || self.has_failed_read,
+        };
         if !window.allows(reply) {
             let request = Brief(request);
             let reply = Brief(reply);
@@ -280,8 +280,6 @@ impl World {
         let is_replaced = matches!(role, Role::Leading(own) if own < epoch);
         match request {
             _ if reply.is_err() => {}
-            // It continues a range that had its confirmation, at a revision that cannot change.
-            Request::Slice(_) => {}
             // The state may not have changed since, but the new leader's leases run out (R4).
             _ if is_replaced => {
                 let text = format!("request {id} succeeds at a leader that had been replaced");
@@ -531,54 +529,4 @@ fn compare_tenants(found: &Tenants, control: &ControlModel) -> Result<(), Violat
         }
     }
     Ok(())
-}
-
-fn compare_blocks(checkpoint: &Checkpoint, rows: &Rows) -> Result<(), Violation> {
-    let at = checkpoint.at();
-    let found: Vec<_> = rows.keys().filter_map(|key| checkpoint.latest(key)).collect();
-    compare_keys(format_args!("the checkpoint at {at}"), &found, rows.iter())?;
-    let mut reader = checkpoint.reader();
-    // Different values can have the same checksum, so compare the bytes too.
-    for (version, (key, row)) in found.iter().zip(rows) {
-        if let Ok(false) = reader.read_with(*version, |it| *it.value.bytes() == *row.value) {
-            return Err(Violation::new(format!("the checkpoint at {at} has a wrong {key:?}")));
-        }
-    }
-    for version in checkpoint.history(&[KeyRange::all()], Revision::ZERO, at) {
-        let read = reader.read_with(version, |_| ());
-        read.map_err(|error| {
-            Violation::new(format!("the checkpoint at {at} lacks a value: {error}"))
-        })?;
-    }
-    if checkpoint.live() != rows.len() as u64
-        || checkpoint.blocks().iter().any(|block| block.latest > at)
-    {
-        return Err(Violation::new(format!("the checkpoint at {at} has extra keys or versions")));
-    }
-    Ok(())
-}
-
-fn compare_keys<'a>(
-    what: std::fmt::Arguments<'_>,
-    found: &[VersionRef<'_>],
-    expected: impl Iterator<Item = (&'a Bytes, &'a OwnedRow)> + Clone,
-) -> Result<(), Violation> {
-    let summary = |value: &[u8]| (value.len(), crc32c::crc32c(value));
-    let found = found.iter().map(|it| {
-        let stored = it.stored().map(|value| (value.place.len as usize, value.place.crc));
-        let value = stored.unwrap_or_else(|| summary(it.value.bytes()));
-        (it.key, it.modified, it.create, it.version, it.lease, value)
-    });
-    let expected = expected.map(|(key, it)| {
-        (&key[..], it.modified, it.create, it.version, it.lease, summary(&it.value))
-    });
-    if found.clone().eq(expected.clone()) {
-        return Ok(());
-    }
-    let show = |(key, modified, ..): (&[u8], Revision, _, _, _, _)| {
-        format!("{}@{modified}", key.escape_ascii())
-    };
-    let found: Vec<_> = found.map(show).collect();
-    let expected: Vec<_> = expected.map(show).collect();
-    Err(Violation::new(format!("{what} has the keys {found:?}, which differ from {expected:?}")))
 }

@@ -77,6 +77,9 @@ impl World {
         if self.members[to].transport.has_removed(from) {
             return;
         }
+        if let PeerMessage::Raft(_, raft) = &message {
+            self.invariants.confirmations.on_arrival(raft);
+        }
         let core = self.random.index(self.members[to].cores.len());
         let core = &mut self.members[to].cores[core];
         trace.line(core.who, format_args!("gets from member {from}: {}", Brief(&message)));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use cored_engine::lane::Contradiction;
+use cored_engine::order::Pin;
 use cored_engine::request::{Error, HashReply, Reply, ReplyBody, Request, RequestId};
 use cored_engine::{Effect, Input, LogEvent, PeerMessage, Step};
 use cored_proto::etcdserverpb as pb;
@@ -24,7 +25,6 @@ use super::member::{Core, Member, Phase};
 use super::model::ControlModel;
 use super::network::Network;
 use super::restarts::Restarts;
-use super::settings::Settings;
 use super::statistics::{Category, Statistics};
 use super::trace::{Actor, Brief, Trace};
 use super::users::Users;
@@ -32,6 +32,8 @@ use super::violation::Violation;
 use super::write_volume::WriteVolume;
 use super::{Outcome, Plan, Random};
 
+mod alarms;
+mod at_rest;
 mod background;
 mod clients;
 mod conditions;
@@ -57,11 +59,12 @@ mod roster;
 mod scaling;
 mod scenarios;
 mod scheduler;
+mod settings;
 mod standby;
 mod triggers;
 mod watches;
 
-pub(super) use faults::Fault;
+use faults::Fault;
 use faults::Faults;
 use finish::EarlyStop;
 use invariants::Invariants;
@@ -69,8 +72,9 @@ use releases::Operator;
 use retention::RetentionChecker;
 pub use scaling::count_work;
 use scheduler::Scheduler;
+use settings::Settings;
 use standby::Standby;
-pub(super) use triggers::Triggers;
+use triggers::Triggers;
 
 /// Member index and core index.
 type CoreIndex = (usize, usize);
@@ -108,6 +112,8 @@ pub struct World {
     hosts: roster::Hosts,
     /// In-flight requests, with their client and the core that received them.
     pending: BTreeMap<u64, (usize, CoreIndex)>,
+    /// The pins of the slices among them.
+    pins: BTreeMap<u64, Pin>,
     /// Requests that got an error, and may get a second response.
     failed_requests: BTreeSet<u64>,
     /// The open watch streams.
@@ -128,6 +134,8 @@ pub struct World {
     rejected: usize,
     /// Number of requests that failed for lack of a leader.
     interrupted: usize,
+    /// Number of shutdowns that ended at their deadline, without draining.
+    overdue_shutdowns: usize,
     outage: Option<conditions::Outage>,
     /// The hashes that members have returned, each with its compaction revision.
     digests: Vec<(i64, u32)>,
@@ -190,6 +198,7 @@ impl World {
             operator: Operator::default(),
             hosts: roster::Hosts::new(plan.members),
             pending: BTreeMap::new(),
+            pins: BTreeMap::new(),
             failed_requests: BTreeSet::new(),
             streams: BTreeMap::new(),
             unreceived: Vec::new(),
@@ -200,6 +209,7 @@ impl World {
             has_lacked_memory: false,
             rejected: 0,
             interrupted: 0,
+            overdue_shutdowns: 0,
             outage: None,
             digests: Vec::new(),
             next: 1,
@@ -505,6 +515,8 @@ impl World {
                 matches!(
                     request,
                     Request::Range(_)
+                        | Request::Slice(_)
+                        | Request::ReadIndex
                         | Request::HashKv { .. }
                         | Request::Status
                         | Request::Checkpoint
@@ -519,6 +531,7 @@ impl World {
             }
             return Err(Violation::new(format!("request {id} gets a second response")));
         };
+        self.pins.remove(&id);
         self.note(reply.as_ref().map_or(7, |reply| reply.revision.0 as u64));
         let shown = Brief(&reply);
         self.log(Actor::Client(client), format_args!("gets response to request {id}, {shown}"));
@@ -558,6 +571,7 @@ impl World {
             self.users.known(serving.map(|core| &*core.engine.control().auth))?;
         }
         let is_rejected = match reply {
+            Err(Error::Corrupt | Error::NoSpace) if self.settings.alarm_period > 0 => true,
             Err(Error::Corrupt) => self.is_corrupt || self.has_failed_read,
             // A full member has no room for a large deletion either.
             Err(Error::NoSpace | Error::Rejected(TxnError::RecordTooLarge)) => self.was_full,

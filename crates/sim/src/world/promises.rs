@@ -7,8 +7,9 @@ use cored_engine::lane::Voters;
 use cored_engine::request::Request;
 use cored_store::types::LeaseId;
 
-use super::World;
 use super::finish::EarlyStop;
+use super::{Fault, World};
+use crate::member::RAFT_TICK_MS;
 use crate::network::Behavior;
 
 impl World {
@@ -17,43 +18,94 @@ impl World {
         self.network.behavior = Behavior::RELIABLE;
         self.be_idle()?;
         let leader = self.leader().expect("there is a leader after all work");
+        self.change_during_requests("a leadership transfer", |world| {
+            world.members[leader].order.leader().hand_to(None);
+            world.members[leader].cores[0].woken = true;
+        })
+    }
+
+    /// A member shuts down while requests are in flight. It drains before its deadline, and no request
+    /// at another member fails.
+    pub(super) fn restart_during_requests(&mut self) -> Result<(), EarlyStop> {
+        self.calm_down();
+        self.be_idle()?;
+        let member = self.any_voter();
+        let is_alone = self.configuration.members.len() == 1;
+        if !is_alone && !self.has_quorum_without(&[member]) {
+            return Ok(());
+        }
+        let overdue = self.overdue_shutdowns;
+        self.change_during_requests("a shutdown", |world| {
+            world.members[member].order.leader().hand_to(None);
+            world.end(member, None);
+        })?;
+        if self.overdue_shutdowns > overdue {
+            return Err(self.stuck("a healthy member does not finish its shutdown").into());
+        }
+        Ok(())
+    }
+
+    /// Calls `change` in the middle of requests to all running voters. None of them may fail.
+    fn change_during_requests(
+        &mut self,
+        what: &str,
+        change: impl Fn(&mut World),
+    ) -> Result<(), EarlyStop> {
         let interrupted = self.interrupted;
-        let transfer_at = self.random.index(self.clients.len());
+        let change_at = self.random.index(self.clients.len());
         for client in 0..self.clients.len() {
-            if client == transfer_at {
-                self.members[leader].order.leader().hand_to(None);
-                self.members[leader].cores[0].woken = true;
+            if client == change_at {
+                change(self);
             }
             let member = self.any_voter();
             let request = self.any_key_request();
-            self.send_to_member(member, client, request);
+            if self.members[member].stopping.is_none() {
+                self.send_to_member(member, client, request);
+            }
             for _ in 0..self.random.below(10) {
                 self.work()?;
             }
         }
         self.run_until_idle()?;
         if self.interrupted > interrupted {
-            return Err(self.stuck("a leadership transfer fails a request").into());
+            return Err(self.stuck(&format!("{what} fails a request")).into());
         }
         Ok(())
     }
 
-    /// A voter with the highest priority becomes the leader and stays it, and so does any voter
-    /// that an operator then chooses.
+    /// An operator names a successor that has been silent, and responds again just afterwards.
+    pub(super) fn transfer_to_returning_member(&mut self) -> Result<(), EarlyStop> {
+        self.calm_down();
+        self.be_idle()?;
+        let leader = self.leader().expect("there is a leader after all work");
+        let next = self.any_voter();
+        if next == leader || !self.has_quorum_without(&[next]) {
+            return Ok(());
+        }
+        self.paused = (0..self.members[next].cores.len()).map(|core| (next, core)).collect();
+        let ticks = self.election_timeout_ms() / RAFT_TICK_MS + 2;
+        (0..ticks).try_for_each(|_| self.work_for(RAFT_TICK_MS))?;
+        self.members[leader].order.leader().hand_to(Some(self.members[next].id));
+        self.members[leader].cores[0].woken = true;
+        self.work_for(RAFT_TICK_MS)?;
+        self.paused.clear();
+        self.work_until("a returning successor does not lead", |world| world.leader() == Some(next))
+    }
+
+    /// A voter with the highest priority becomes the leader and stays it, also while a minority is
+    /// down. So does any voter that an operator then chooses.
     pub(super) fn settle_on_best_leader(&mut self) -> Result<(), EarlyStop> {
-        /// The longest wait for a member that has failed often, and time for the transfers.
-        const WITHIN_MS: u64 = 700_000;
         self.network.behavior = Behavior::RELIABLE;
         self.be_idle()?;
         let voters = Voters::from(&self.configuration).voters;
         let present = self.present().filter(|at| voters.contains(&self.members[*at].id));
         let present: Vec<usize> = present.collect();
-        let best = present.iter().map(|at| self.members[*at].priority).max();
-        self.work_within(
-            WITHIN_MS,
-            "the voter with the highest priority does not lead",
-            |world| world.leader().map(|at| world.members[at].priority) == best,
-        )?;
+        if self.random.coin() {
+            let (down, _) = self.disable_minority(&[Fault::Down]);
+            self.elect_best(present.iter().copied().filter(|at| !down.contains(at)))?;
+            self.end_faults();
+        }
+        self.elect_best(present.iter().copied())?;
         self.run_until_idle()?;
         let leader = self.keep_leader("priorities replace the best leader")?;
 
@@ -65,6 +117,16 @@ impl World {
         self.work_until("the chosen voter does not lead", |world| world.leader() == Some(chosen))?;
         self.keep_leader("priorities undo an operator's choice")?;
         self.run_until_idle()
+    }
+
+    /// Runs until a leader has the highest priority of these members.
+    fn elect_best(&mut self, members: impl Iterator<Item = usize>) -> Result<(), EarlyStop> {
+        /// The longest wait for a member that has failed often, and time for the transfers.
+        const WITHIN_MS: u64 = 700_000;
+        let best = members.map(|at| self.members[at].priority).max();
+        self.work_within(WITHIN_MS, "the voter with the highest priority does not lead", |world| {
+            world.leader().map(|at| world.members[at].priority) == best
+        })
     }
 
     /// Checks that the leader stays for longer than a transfer by priority waits. Returns it.

@@ -5,11 +5,11 @@ use cored_engine::Input;
 use cored_wal::Disk as _;
 
 use super::finish::EarlyStop;
+use super::settings::Settings;
 use super::{CoreIndex, Fault, World};
 use crate::Random;
 use crate::draws::log_uniform;
 use crate::member::Phase;
-use crate::settings::Settings;
 use crate::statistics::Name;
 use crate::trace::Actor;
 use crate::violation::Violation;
@@ -71,6 +71,7 @@ impl World {
             self.statistics.steps_with_leader += u64::from(self.has_running_leader());
         }
         self.faults.is_injecting = false;
+        self.members.iter_mut().for_each(|member| member.pin = None);
         self.triggers.step = None;
         Ok(())
     }
@@ -103,6 +104,12 @@ impl World {
             let place = self.any_core();
             self.inject(Fault::RequestCheckpoint, place, 0);
         }
+        if self.is_due(self.settings.alarm_period) {
+            self.change_an_alarm();
+        }
+        if self.is_due(self.settings.step_down_period) && self.has_records_in_flight() {
+            self.inject(Fault::LoseLane, (0, 0), 0);
+        }
         if self.plan.changes && self.is_due(self.settings.member_change_period) {
             self.change_members();
         }
@@ -113,6 +120,11 @@ impl World {
             self.inject_fault();
         }
         self.inject_follow_ups();
+    }
+
+    fn has_records_in_flight(&self) -> bool {
+        let mut orders = self.leaders().map(|at| &self.members[at].order);
+        orders.any(|order| order.counter() > order.position())
     }
 
     fn has_few_ranges(&self) -> bool {

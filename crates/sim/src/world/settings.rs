@@ -2,12 +2,13 @@
 //! speed of its parts, and which faults occur how often. Each seed thus tests a different mix
 //! (*swarm testing*: Groce et al., 2012).
 
-use super::client::ValueKind;
-use super::draws::{Draws, log_uniform};
-use super::limits::Sizes;
-use super::network::Behavior;
-use super::world::{Fault, Triggers};
-use super::{Plan, Random};
+use super::faults::Fault;
+use super::triggers::Triggers;
+use crate::client::ValueKind;
+use crate::draws::{Draws, log_uniform};
+use crate::limits::Sizes;
+use crate::network::Behavior;
+use crate::{Plan, Random};
 
 /// A field whose name ends in `_period` is the mean number of steps between two events, or 0 if
 /// they never occur.
@@ -54,6 +55,10 @@ pub(super) struct Settings {
     /// How often a member is asked for a checkpoint.
     pub(super) checkpoint_period: u64,
     pub(super) member_change_period: u64,
+    pub(super) alarm_period: u64,
+    /// How often a single member steps down if it has records in flight. It soon leads again, so one
+    /// seed can have many rollbacks, and find what they leave behind.
+    pub(super) step_down_period: u64,
     /// How often a member's background work, such as a checkpoint build, advances.
     pub(super) background_period: u64,
     /// One in this many of its jobs has a fault.
@@ -61,6 +66,8 @@ pub(super) struct Settings {
     /// One in this many reads of values fails.
     pub(super) failed_read_period: u64,
     pub(super) has_serializable_reads: bool,
+    /// One in this many ranges is read as a slice.
+    pub(super) slice_period: u64,
     pub(super) values: ValueKind,
     pub(super) fault_period: u64,
     /// The number of faults that can be active at the same time.
@@ -101,6 +108,7 @@ impl Settings {
         // Every seed draws it, so that `--set` accepts the name whichever seed comes first.
         let has_roster = draws.flag("roster", 20) && is_plain_cluster && plan.members >= 3;
         let percent_without_changes = if has_roster { 0 } else { 70 };
+        let percent_without = if plan.changes || plan.follows || plan.load { 100 } else { 75 };
         let settings = Settings {
             lanes,
             sizes,
@@ -132,10 +140,13 @@ impl Settings {
                 100,
                 2000,
             ),
+            alarm_period: draws.period("alarm_period", percent_without, 20, 200),
+            step_down_period: draws.period("step_down_period", percent_without, 20, 200),
             background_period: draws.period("background_period", 0, 5, 1000),
             job_fault_period: draws.period("job_fault_period", 40, 2, 16),
             failed_read_period: draws.period("failed_read_period", 80, 4, 100),
             has_serializable_reads: draws.flag("serializable_reads", 50),
+            slice_period: draws.one_of("slice_period", &[0, 0, 8, 2]),
             values: ValueKind::ALL[draws.one_of("values", &[0, 0, 1, 1, 2]) as usize],
             fault_period: draws.period("fault_period", 0, 150 * scale, 3000 * scale),
             faults_max: draws.one_of("faults_max", &[1, 2, 2, 3, 5]) as usize,

@@ -1,0 +1,49 @@
+//! Checks that an idle member has finished its background work. No response shows work that was
+//! dropped: the garbage only stays, or a limit is enforced with an old count.
+
+use cored_engine::Engine;
+use cored_store::tenants::Kind;
+
+use super::World;
+use super::finish::EarlyStop;
+use crate::states::States;
+use crate::violation::{Violation, expect_equal};
+
+impl World {
+    pub(super) fn check_at_rest(&mut self) -> Result<(), EarlyStop> {
+        self.check_streams_at_rest()?;
+        // Work that was held back continues at a tick. A lease may expire meanwhile, and add more.
+        self.work_until("background work does not finish", |world| {
+            let mut cores = world.present().flat_map(|member| &world.members[member].cores);
+            cores.all(|core| has_finished(&core.engine))
+        })?;
+        self.run_until_idle()?;
+        for member in self.present() {
+            let engine = &self.members[member].cores[0].engine;
+            compare_prefixes(engine, self.invariants.history.states())?;
+        }
+        Ok(())
+    }
+}
+
+fn has_finished(engine: &Engine) -> bool {
+    engine.settled_shards().all(|(_, shard)| {
+        let store = shard.store();
+        let is_counting = store.has_limited_prefixes() && store.is_counting_prefixes();
+        store.collected() >= engine.control().compacted && !is_counting
+    })
+}
+
+/// Checks the usage of each limited prefix, which is a sum over all shards of the member.
+fn compare_prefixes(engine: &Engine, states: &States) -> Result<(), Violation> {
+    let rows = states.at(engine.position().revision)?;
+    for (prefix, tenant) in engine.tenants().prefixes() {
+        let inside = rows.iter().filter(|(key, _)| key.starts_with(prefix));
+        let sizes: Vec<i64> =
+            inside.map(|(key, row)| (key.len() + row.value.len()) as i64).collect();
+        let found = [Kind::Keys, Kind::Bytes].map(|kind| tenant.meters[kind].used());
+        let expected = [sizes.len() as i64, sizes.iter().sum()];
+        expect_equal("the keys and bytes of a limited prefix", &found, &expected)?;
+    }
+    Ok(())
+}
