@@ -13,8 +13,18 @@ use cored_random::Random;
 use super::{Failure, Files, Patch, Search, build, enclosing_body, in_parallel, read_directory};
 use super::{simulate, tree};
 
-/// The prefixes of the mutated files: the engine's protocols, and the build of checkpoints.
-const SOURCES: &[&str] = &["crates/engine/src/engine/", "crates/store/src/mvcc/build"];
+/// The prefixes of the mutated files.
+const SOURCES: &[&str] = &["crates/engine/src/", "crates/store/src/"];
+
+/// Those among them that only the server, its tools or its logs use.
+const UNSIMULATED: &[&str] = &[
+    "crates/engine/src/checkpoint_format/snapshot.rs",
+    "crates/engine/src/lane/text.rs",
+    "crates/engine/src/memory/plan.rs",
+    "crates/store/src/pool.rs",
+    "crates/store/src/probe.rs",
+    "crates/store/src/redo/text.rs",
+];
 
 /// The flags of each simulation that a mutant must survive, with its percentage of the budget.
 const SIMULATIONS: &[(&[&str], u64)] = &[
@@ -39,7 +49,8 @@ const SHIFTS: &[(&str, &str)] = &[
 ];
 
 /// Statements that only observe or check. Their mutants say nothing about the simulation.
-const UNMUTATED: &[&str] = &["assert", "debug_assert", "probe", "unreachable!", "panic!"];
+const UNMUTATED: &[&str] =
+    &["assert", "debug_assert", "probe", "unreachable!", "panic!", "release.check("];
 
 /// Statements without which a function may not compile.
 const KEPT: &[&str] = &["let ", "use ", "const ", "return", "break", "continue", "drop("];
@@ -100,7 +111,8 @@ fn all_patches() -> Vec<Patch> {
     let mut patches = Vec::new();
     for (path, bytes) in &files {
         let file = path.to_string_lossy();
-        if SOURCES.iter().any(|prefix| file.starts_with(prefix)) && !file.contains("/tests") {
+        let is_simulated = starts_with_any(&file, SOURCES) && !starts_with_any(&file, UNSIMULATED);
+        if is_simulated && !file.contains("/tests") {
             patches.extend(patches_of(&file, &String::from_utf8_lossy(bytes)));
         }
     }

@@ -32,6 +32,7 @@ mod positions;
 mod promises;
 mod report;
 mod roster;
+mod stale;
 mod streams;
 mod survivors;
 mod table;
@@ -64,6 +65,7 @@ const SIMULATIONS: &[Simulation] = &[
             values::SINGLE,
             streams::MUTANTS,
             promises::SINGLE,
+            stale::SINGLE,
         ],
     },
     Simulation {
@@ -75,6 +77,7 @@ const SIMULATIONS: &[Simulation] = &[
             windows::CLUSTER,
             values::CLUSTER,
             promises::CLUSTER,
+            stale::CLUSTER,
         ],
     },
     Simulation { flags: &["--members", "3", "--set", "roster=1"], mutants: &[roster::MUTANTS] },
