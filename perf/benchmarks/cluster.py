@@ -27,7 +27,7 @@ from common.chart import log_chart
 from common.report import goal, number, ratio, table
 from common.servers import Servers, take_turns
 from common.system import memory_mib
-from harness import b64, until
+from harness import b64, call, until
 
 TITLE = "One member and three: etcd and cored"
 DURATION = "15 minutes"
@@ -201,6 +201,9 @@ class Comparison:
     def idle(self, clusters):
         for servers in clusters:
             servers.load(0, f"fill --keys {self.keys} --clients 16")
+            # A member that still frees the fill's old versions is not idle.
+            last_put = {"key": b64("x"), "revision": servers.revision() - 1}
+            until("the fill is compacted", lambda: not call(servers.clients[0], "/v3/kv/range", last_put))
         # Background work settles in the first half.
         time.sleep(self.options.seconds / 2)
         before_s = [servers.cpu_s() for servers in clusters]
