@@ -59,7 +59,7 @@ def dot_chart(title, names, labels, panels):
 
     `panels` is {heading: pairs}, with a pair of positive values for each label, in the order of `names`.
     """
-    left, top, row_height, panel_width, margin = 376, 74, 21, 262, 34
+    left, top, row_height, panel_width, margin = 390, 74, 21, 262, 34
     values = [value for pairs in panels.values() for pair in pairs for value in pair]
     low = math.floor(math.log10(min(values)))
     high = max(math.ceil(math.log10(max(values))), low + 1)
