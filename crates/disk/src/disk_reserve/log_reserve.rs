@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use cored_wal::{Disk, Log};
 
-use super::{DiskReserve, RESERVE_BYTES_MIN};
+use super::DiskReserve;
 
 /// A log fails if it cannot write for this long. Until then, a new checkpoint or an operator may
 /// free space.
@@ -13,6 +13,9 @@ pub(super) const STUCK_MS: u64 = 30_000;
 
 /// Retry interval when a log cannot open its next segment because of the descriptor limit.
 pub(super) const OPEN_RETRY_MS: u64 = 100;
+
+/// New keys that need less space than this do not wake the thread, so that a light load stays cheap.
+const UNCHECKED_BYTES_MAX: u64 = 1 << 20;
 
 /// Connects a core's log to the reserves.
 pub struct LogReserve {
@@ -95,8 +98,7 @@ impl LogReserve {
         let added_bytes = bytes.wrapping_sub(before);
         let all_bytes = self.reserve.state.new_recovery_bytes.fetch_add(added_bytes, SeqCst);
         assert!(all_bytes >= before, "the sum lacks what this core has reported");
-        // The reserve covers the first keys, so a light load does not wake the thread.
-        if bytes > before && all_bytes + added_bytes > RESERVE_BYTES_MIN / 2 {
+        if bytes > before && all_bytes + added_bytes > UNCHECKED_BYTES_MAX {
             self.reserve.wake();
         }
     }

@@ -213,11 +213,9 @@ impl State {
     fn finds_full(&self) -> bool {
         let was_full = self.is_full.load(SeqCst);
         // A deletion takes two copies of a new key, and the key itself was not yet on the measured
-        // disk. That is an upper bound, so the reserve covers a part. Otherwise the next checkpoint
-        // would often find that writes were rejected for nothing.
+        // disk. The reserve covers none of that: on a small disk, the logs' segments need it all.
         let new_bytes = self.new_recovery_bytes.load(SeqCst) / 2 * 3;
-        let recovery_bytes = self.checkpoint_recovery_bytes.load(SeqCst)
-            + new_bytes.saturating_sub(RESERVE_BYTES_MIN);
+        let recovery_bytes = self.checkpoint_recovery_bytes.load(SeqCst) + new_bytes;
         self.reserves().iter().any(|reserve| {
             let Some(space) = reserve.space else { return was_full };
             let recovery_bytes = if reserve.has_checkpoints { recovery_bytes } else { 0 };

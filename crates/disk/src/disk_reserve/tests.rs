@@ -66,11 +66,11 @@ fn keys_that_no_checkpoint_has_yet_can_fill_the_disk() {
     }]);
     let mut cores = [(); 2].map(|()| LogReserve::new(reserve.clone(), Box::new(|| ())));
     cores[0].set_new_recovery_bytes(50 << 20);
-    cores[1].set_new_recovery_bytes(20 << 20);
+    cores[1].set_new_recovery_bytes(16 << 20);
     assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread is woken");
     assert!(!reserve.state.finds_full());
-    cores[1].set_new_recovery_bytes(30 << 20);
-    assert!(reserve.state.finds_full());
+    cores[1].set_new_recovery_bytes(17 << 20);
+    assert!(reserve.state.finds_full(), "they must leave room for the whole reserve");
     cores[0].set_new_recovery_bytes(0);
     assert!(!reserve.state.finds_full());
 }
