@@ -348,7 +348,8 @@ fn writes_resume_on_a_small_disk_after_half_of_every_segment_is_deleted() {
     known.lock().unwrap().insert(key.to_owned(), server.put(key, &value(key)));
     call(&server, "/v3/maintenance/defragment", &json!({}));
     let files = fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
-    let bytes: u64 = files.map(|it| it.and_then(|it| it.metadata()).expect("a file").len()).sum();
+    // The previous manifest may be removed meanwhile.
+    let bytes: u64 = files.flatten().flat_map(|it| it.metadata()).map(|it| it.len()).sum();
     let live_bytes = (known.lock().unwrap().len() * VALUE_BYTES) as u64;
     assert!(bytes < live_bytes * 105 / 100, "{bytes} bytes for {live_bytes}");
     assert_all_there(&server, &known);
