@@ -45,7 +45,8 @@ impl World {
         Ok(())
     }
 
-    /// Calls `change` in the middle of requests to all running voters. None of them may fail.
+    /// Calls `change` in the middle of requests to all voters, none of which may fail. A member that
+    /// `change` stops gets no more of them.
     fn change_during_requests(
         &mut self,
         what: &str,
@@ -53,13 +54,15 @@ impl World {
     ) -> Result<(), EarlyStop> {
         let interrupted = self.interrupted;
         let change_at = self.random.index(self.clients.len());
+        let mut stopped = None;
         for client in 0..self.clients.len() {
             if client == change_at {
                 change(self);
+                stopped = self.present().find(|at| self.members[*at].stopping.is_some());
             }
             let member = self.any_voter();
             let request = self.any_key_request();
-            if self.members[member].stopping.is_none() {
+            if Some(member) != stopped {
                 self.send_to_member(member, client, request);
             }
             for _ in 0..self.random.below(10) {
