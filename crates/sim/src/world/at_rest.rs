@@ -6,7 +6,8 @@ use cored_store::tenants::Kind;
 
 use super::World;
 use super::finish::EarlyStop;
-use crate::states::States;
+use crate::member::Member;
+use crate::states::Rows;
 use crate::violation::{Violation, expect_equal};
 
 impl World {
@@ -19,8 +20,10 @@ impl World {
         })?;
         self.run_until_idle()?;
         for member in self.present() {
-            let engine = &self.members[member].cores[0].engine;
-            compare_prefixes(engine, self.invariants.history.states())?;
+            // An idle core's own position can be behind the member's.
+            let Member { order, cores, .. } = &self.members[member];
+            let rows = self.invariants.history.states().at(order.watermark())?;
+            compare_prefixes(&cores[0].engine, rows)?;
         }
         Ok(())
     }
@@ -35,8 +38,7 @@ fn has_finished(engine: &Engine) -> bool {
 }
 
 /// Checks the usage of each limited prefix, which is a sum over all shards of the member.
-fn compare_prefixes(engine: &Engine, states: &States) -> Result<(), Violation> {
-    let rows = states.at(engine.position().revision)?;
+fn compare_prefixes(engine: &Engine, rows: &Rows) -> Result<(), Violation> {
     for (prefix, tenant) in engine.tenants().prefixes() {
         let inside = rows.iter().filter(|(key, _)| key.starts_with(prefix));
         let sizes: Vec<i64> =

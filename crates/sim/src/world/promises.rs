@@ -106,7 +106,7 @@ impl World {
         if self.random.coin() {
             let (down, _) = self.disable_minority(&[Fault::Down]);
             self.elect_best(present.iter().copied().filter(|at| !down.contains(at)))?;
-            self.end_faults();
+            self.calm_down();
         }
         self.elect_best(present.iter().copied())?;
         self.run_until_idle()?;
