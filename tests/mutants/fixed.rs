@@ -6,6 +6,7 @@ use super::table::Mutant;
 /// For each bug that the simulation can run, words that identify its row and the name of its
 /// mutant. The last column of any other row says why it has none.
 pub const BUGS: &[(&str, &str)] = &[
+    ("deposed leader fetched entries", "a deposed leader fetches entries of a later term"),
     ("restart with a large WAL", "an epoch resumes before the logs are replayed"),
     ("paused while members were removed", "a leader adopts the membership of a peer"),
     ("After a crash during a write", "the logged commit index covers entries that are"),

@@ -58,6 +58,13 @@ pub const SINGLE: &[Mutant] = &[
 
 pub const CLUSTER: &[Mutant] = &[
     Mutant {
+        name: "a deposed leader fetches entries of a later term",
+        rule: "R5",
+        file: "crates/engine/src/engine/core/lane_election.rs",
+        replace: "if theirs.term > term {",
+        with: "if false {",
+    },
+    Mutant {
         name: "a late response to an earlier round confirms the current one",
         rule: "R4",
         file: "crates/engine/src/engine/confirmation.rs",

@@ -116,6 +116,11 @@ impl LaneElection {
         if attempt.term != term || group.is_leader() || group.term() > term {
             return;
         }
+        // A later leader has written to that log. With its entries and a delayed vote, this member
+        // would append one of a lower term, and its log would look older than it is.
+        if theirs.term > term {
+            return;
+        }
         if !entries.is_empty() {
             group.append_missing(term, previous, entries, theirs);
         }
@@ -199,5 +204,24 @@ mod tests {
         };
         assert!(!campaigns_after_response_of(LEARNER));
         assert!(campaigns_after_response_of(2));
+    }
+
+    #[test]
+    fn entries_of_a_later_term_are_not_fetched() {
+        let members = (1..=3).map(|id| Member { id, ..Member::default() }).collect();
+        let members = Membership::new(1, Configuration { members, ..Default::default() }.into());
+        let log = RecoveredLane::default();
+        let mut group = Group::new(LaneId(1), 1, &members.voters, log, &Limits::SERVER);
+        let mut election = LaneElection::default();
+        election.begin(&mut group, 2);
+
+        let mut last_after_fetching = |term| {
+            let entries = vec![CommittedEntry { index: 1, term, data: Default::default() }];
+            let theirs = Cut { index: 1, term };
+            election.receive_entries(&mut group, 2, 2, Cut::default(), entries, theirs);
+            group.last()
+        };
+        assert_eq!(last_after_fetching(3), Cut::default());
+        assert_eq!(last_after_fetching(1), Cut { index: 1, term: 1 });
     }
 }
