@@ -348,8 +348,12 @@ fn writes_resume_on_a_small_disk_after_half_of_every_segment_is_deleted() {
     known.lock().unwrap().insert(key.to_owned(), server.put(key, &value(key)));
     call(&server, "/v3/maintenance/defragment", &json!({}));
     let files = fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
-    // The previous manifest may be removed meanwhile.
-    let bytes: u64 = files.flatten().flat_map(|it| it.metadata()).map(|it| it.len()).sum();
+    let file_bytes = |entry: fs::DirEntry| match entry.metadata() {
+        // The previous manifest may be removed meanwhile.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
+        found => found.expect("a file").len(),
+    };
+    let bytes: u64 = files.map(|it| file_bytes(it.expect("an entry"))).sum();
     let live_bytes = (known.lock().unwrap().len() * VALUE_BYTES) as u64;
     assert!(bytes < live_bytes * 105 / 100, "{bytes} bytes for {live_bytes}");
     assert_all_there(&server, &known);
