@@ -60,9 +60,9 @@ pub const CLUSTER: &[Mutant] = &[
     Mutant {
         name: "a deposed leader fetches entries of a later term",
         rule: "R5",
-        file: "crates/engine/src/engine/core/lane_election.rs",
-        replace: "if theirs.term > term {",
-        with: "if false {",
+        file: "crates/engine/src/lane/validate.rs",
+        replace: "before.term <= term",
+        with: "true",
     },
     Mutant {
         name: "a late response to an earlier round confirms the current one",

@@ -321,7 +321,8 @@ impl Group {
         // raft-rs panics if asked to replace a committed entry. `replaced` is the index of the
         // first entry that differs from our log or extends it, or 0 if there is none.
         let replaced = log.find_conflict(&entries);
-        if !validate::can_follow(previous, &entries) || (1..=log.committed).contains(&replaced) {
+        let replaces_committed = (1..=log.committed).contains(&replaced);
+        if replaces_committed || !validate::can_follow(previous, &entries, term) {
             return false;
         }
         probe_if(

@@ -100,8 +100,7 @@ impl Group {
     /// Checks that an append is well-formed, and that it agrees with the entries committed here.
     fn check_append(&self, message: &Message) -> Validation {
         let previous = Cut { index: message.index, term: message.log_term };
-        let latest = message.entries.last().map_or(previous.term, |latest| latest.term);
-        if !can_follow(previous, &message.entries) || latest > message.term {
+        if !can_follow(previous, &message.entries, message.term) {
             return Validation::Ignored;
         }
         let committed = self.cut_at(self.commit_index());
@@ -183,8 +182,10 @@ impl Group {
     }
 }
 
-/// Whether `entries` can directly follow `previous` in a log.
-pub(super) fn can_follow(previous: Cut, entries: &[Entry]) -> bool {
+/// Whether `entries` can directly follow `previous` in the log of a member in `term`. None may have
+/// a later term: if the member then won `term`, its own entry would make its log look older than it
+/// is, and it could vote for a candidate that lacks a committed entry.
+pub(super) fn can_follow(previous: Cut, entries: &[Entry], term: u64) -> bool {
     let mut before = previous;
     for entry in entries {
         if before.index.checked_add(1) != Some(entry.index) || entry.term < before.term {
@@ -192,5 +193,5 @@ pub(super) fn can_follow(previous: Cut, entries: &[Entry]) -> bool {
         }
         before = Cut { index: entry.index, term: entry.term };
     }
-    true
+    before.term <= term
 }

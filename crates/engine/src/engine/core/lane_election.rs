@@ -116,11 +116,6 @@ impl LaneElection {
         if attempt.term != term || group.is_leader() || group.term() > term {
             return;
         }
-        // A later leader has written to that log. With its entries and a delayed vote, this member
-        // would append one of a lower term, and its log would look older than it is.
-        if theirs.term > term {
-            return;
-        }
         if !entries.is_empty() {
             group.append_missing(term, previous, entries, theirs);
         }
