@@ -34,8 +34,8 @@ struct ElectionAttempt {
 impl LaneElection {
     /// Starts an attempt to win the lane in `term`.
     pub fn begin(&mut self, group: &mut Group, term: u64) {
-        // A lane that was won in an earlier term must be won again.
-        if group.is_leader() && group.term() < term {
+        // A lane that was won in an earlier term must be won again, and a late vote must not win it.
+        if group.term() < term {
             group.step_down();
         }
         self.attempt = Some(ElectionAttempt {
