@@ -58,6 +58,13 @@ pub const SINGLE: &[Mutant] = &[
 
 pub const CLUSTER: &[Mutant] = &[
     Mutant {
+        name: "a deposed member keeps a lane under a later leader's membership",
+        rule: "R14",
+        file: "crates/engine/src/engine/dispatch/commits.rs",
+        replace: "led_term != Some(state.group.term())",
+        with: "false",
+    },
+    Mutant {
         name: "a deposed leader fetches entries of a later term",
         rule: "R5",
         file: "crates/engine/src/lane/validate.rs",

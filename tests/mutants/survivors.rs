@@ -53,6 +53,11 @@ pub const SURVIVORS: &[(&str, &str)] = &[
          `a_registration_that_spans_the_barrier_drops_events_above_the_watermark` tests it.",
     ),
     (
+        "a deposed member keeps a lane under a later leader's membership",
+        "It takes five voters, of which two are removed while the winner of an election is paused. \
+         `a_deposed_member_commits_nothing_in_its_other_lanes_under_a_newer_quorum` tests it.",
+    ),
+    (
         "a watch request overtakes deferred ones",
         "The state is too rare: a client with a deferred request must have read only a part of its \
          backlog when it sends the next one. The order of the responses would show it.",

@@ -96,7 +96,12 @@ impl Engine {
     /// Switches all lanes of this core to a committed configuration (a version of the membership),
     /// if it is newer than the current one. A leader then logs the no-ops that complete the change,
     /// or steps down if it has lost its vote.
-    pub(super) fn configure(&mut self, configuration: Arc<Configuration>, fx: &mut Effects) {
+    pub(super) fn configure(
+        &mut self,
+        configuration: Arc<Configuration>,
+        led_term: Option<u64>,
+        fx: &mut Effects,
+    ) {
         let core = &mut self.core;
         if !configuration.replaces(&core.members.configuration) {
             return;
@@ -106,6 +111,11 @@ impl Engine {
         core.members = Membership::new(core.members.id, configuration);
         let voters = &core.members.voters;
         for state in core.lanes.iter_mut() {
+            // A deposed member may still lead a lane. Under a later leader's quorum, its old
+            // acknowledgements could commit an entry that has been overwritten.
+            if state.group.is_leader() && led_term != Some(state.group.term()) {
+                state.group.step_down();
+            }
             state.configure(voters);
         }
         if let Some(coordinator) = &mut self.coordinator {

@@ -64,8 +64,8 @@ impl Engine {
                 self.core.replies.confirmed(upto, fx)
             }
             Message::Transfer(message) => on_transfer(self, message, fx),
-            Message::Members(members::Message::Switch { configuration }) => {
-                self.configure(configuration, fx)
+            Message::Members(members::Message::Switch { configuration, led_term }) => {
+                self.configure(configuration, led_term, fx)
             }
             Message::Members(members::Message::Configured { version }) => {
                 self.coordinate(|coordinator, core| {

@@ -569,7 +569,12 @@ pub fn send_configuration(core: &mut Core, configuration: Configuration, fx: &mu
         return;
     }
     let configuration = Arc::new(configuration);
-    core.send_to_all(|| Message::Switch { configuration: Arc::clone(&configuration) }, fx);
+    let group = &core.lanes[0].group;
+    let led_term = group.is_leader().then(|| group.term());
+    core.send_to_all(
+        || Message::Switch { configuration: Arc::clone(&configuration), led_term },
+        fx,
+    );
 }
 
 /// Once per election timeout, sends this member's configuration to silent peers. A member without a

@@ -8,8 +8,8 @@ use cored_store::types::CoreId;
 #[derive(Debug)]
 pub enum Message {
     /// A newer membership is committed, according to lane 0 or to a peer. All of the receiver's
-    /// lanes switch to it.
-    Switch { configuration: Arc<Configuration> },
+    /// lanes switch to it. `led_term` is the term in which this member leads lane 0, if it does.
+    Switch { configuration: Arc<Configuration>, led_term: Option<u64> },
     /// To the coordinator: the watermark has passed the no-op that one of the sender's lanes logged
     /// after it switched to configuration `version`.
     Configured { version: u64 },

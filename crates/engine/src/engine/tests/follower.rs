@@ -590,6 +590,25 @@ fn a_follower_holds_replies_until_it_has_applied_their_control_records() {
 }
 
 #[test]
+fn a_deposed_member_commits_nothing_in_its_other_lanes_under_a_newer_quorum() {
+    let members = (1..=5).map(|id| pb::Member { id, ..Default::default() }).collect();
+    let five = Configuration { members, ..Configuration::default() };
+    let mut node = Node::start_among(five, 1, 2, vec![Vec::new(); 2], None);
+    assert!(node.engines[0].core.lanes[1].group.campaign_in(2));
+    let vote = MessageType::MsgRequestVoteResponse;
+    for (from, msg_type) in [(2, vote), (3, vote), (2, MessageType::MsgAppendResponse)] {
+        let message =
+            RaftMessage { msg_type, from, to: 1, term: 2, index: 1, ..Default::default() };
+        node.hear(from, PeerMessage::Raft(LaneId(1), message));
+    }
+    assert_eq!(node.engines[0].core.lanes[1].group.matched(2), 1);
+
+    node.hear(3, PeerMessage::Members(Arc::new(Configuration { version: 2, ..three() })));
+    assert_eq!(node.engines[0].core.members.configuration.version, 2);
+    assert_eq!(node.engines[0].core.lanes[1].group.commit_index(), 0);
+}
+
+#[test]
 fn a_late_renewal_has_no_later_revision_than_at_the_leader() {
     let mut node = following(None);
     let id = node.send(0, Request::LeaseKeepAlive { ids: vec![LeaseId(7)] });
