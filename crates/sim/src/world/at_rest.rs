@@ -32,8 +32,7 @@ impl World {
 fn has_finished(engine: &Engine) -> bool {
     engine.settled_shards().all(|(_, shard)| {
         let store = shard.store();
-        let is_counting = store.has_limited_prefixes() && store.is_counting_prefixes();
-        store.collected() >= engine.control().compacted && !is_counting
+        store.collected() >= engine.control().compacted && !store.is_counting_prefixes()
     })
 }
 

@@ -96,6 +96,7 @@ impl Store {
             };
             by_prefix.insert(prefix.clone(), tally);
         }
+        scanning.retain(|prefix| by_prefix.contains_key(prefix));
     }
 
     pub fn has_limited_prefixes(&self) -> bool {
