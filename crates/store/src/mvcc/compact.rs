@@ -80,6 +80,7 @@ impl Store {
     pub fn drop_above(&mut self, through: Revision) {
         assert!(through >= self.collected.upto, "{through:?} is already garbage collected");
         assert!(through >= self.floor, "{through:?} is below a sealed layer or the checkpoint");
+        debug_assert!(!self.counts.has_any_above(through), "an uncommitted revision was counted");
         self.restart_tallies();
         while self.active.pop_above(through).is_some() {}
         self.highest = self.highest.min(through);

@@ -85,6 +85,10 @@ impl KnownCounts {
         all.filter(move |(_, known)| known.at == at && known.range.end == range.end)
     }
 
+    pub(super) fn has_any_above(&self, revision: Revision) -> bool {
+        self.0.iter().any(|known| known.at > revision)
+    }
+
     pub(super) fn keep_within(&mut self, owned: &[KeyRange]) {
         self.0.retain(|known| owned.iter().any(|range| range.covers(&known.range)));
     }

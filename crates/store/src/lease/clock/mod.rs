@@ -159,6 +159,7 @@ impl Clock {
         if lease.deadline_ms <= now_ms {
             return None;
         }
+        debug_assert!(!lease.is_expiring, "a lease is renewed while it is being revoked");
         let before = *lease;
         lease.log_interval_s = 0;
         lease.deadline_ms = now_ms.saturating_add(millis(lease.ttl_s));

@@ -226,9 +226,11 @@ impl World {
     }
 
     fn drop_above_revision(&mut self, through: Revision) {
-        self.store.drop_above(through);
         // Unlike the engine, this test also remembers counts at revisions that it rolls back.
-        self.store.counts = Default::default();
+        if self.store.counts.has_any_above(through) {
+            self.store.counts = Default::default();
+        }
+        self.store.drop_above(through);
         for rows in self.model.keys.values_mut() {
             rows.retain(|row| row.at.0 <= through);
         }
