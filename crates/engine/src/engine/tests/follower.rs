@@ -408,6 +408,19 @@ fn a_late_confirmation_completes_only_the_reads_that_preceded_its_request() {
 }
 
 #[test]
+fn a_waiting_read_asks_a_new_leader_immediately() {
+    let mut node = following(None);
+    node.send(0, Request::Range(everything()));
+    node.forwarded();
+    let zero: Arc<[u64]> = [0].into();
+    let at = node.order.position();
+    let frontier = Frontier { epoch: 6, at, commits: zero.clone(), replicated: zero };
+    node.hear(3, PeerMessage::Frontier(frontier));
+    let (to, _, request) = node.forwarded();
+    assert_eq!((to, request), (3, Request::ReadIndex));
+}
+
+#[test]
 fn a_follower_retries_a_request_that_the_leader_rejected() {
     let put = Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
     let read = Request::Range(everything());
@@ -574,22 +587,6 @@ fn a_leader_changes_its_quorum_only_by_its_own_log() {
 }
 
 #[test]
-fn a_follower_holds_replies_until_it_has_applied_their_control_records() {
-    let grant = (Request::LeaseGrant { id: LeaseId(7), ttl_s: 9, user: None }, ReplyBody::Ttl(9));
-    let read = (Request::Range(everything()), ReplyBody::Done);
-    let rest = ReplyBody::Members(three().members.split_off(1));
-    let removal = (Request::Members(MemberChange::Remove(1)), rest);
-    for ((request, body), is_held) in [(grant, true), (read, true), (removal, false)] {
-        let mut node = following(None);
-        let id = node.send(0, request);
-        let (_, requester, _) = node.forwarded();
-        let reply = Ok(Reply { revision: node.order.watermark(), body });
-        node.hear(LEADER, PeerMessage::Reply { requester, reply, others: 1 });
-        assert_eq!(node.replies.contains_key(&id), !is_held);
-    }
-}
-
-#[test]
 fn a_deposed_member_commits_nothing_in_its_other_lanes_under_a_newer_quorum() {
     let members = (1..=5).map(|id| pb::Member { id, ..Default::default() }).collect();
     let five = Configuration { members, ..Configuration::default() };
@@ -606,6 +603,22 @@ fn a_deposed_member_commits_nothing_in_its_other_lanes_under_a_newer_quorum() {
     node.hear(3, PeerMessage::Members(Arc::new(Configuration { version: 2, ..three() })));
     assert_eq!(node.engines[0].core.members.configuration.version, 2);
     assert_eq!(node.engines[0].core.lanes[1].group.commit_index(), 0);
+}
+
+#[test]
+fn a_follower_holds_replies_until_it_has_applied_their_control_records() {
+    let grant = (Request::LeaseGrant { id: LeaseId(7), ttl_s: 9, user: None }, ReplyBody::Ttl(9));
+    let read = (Request::Range(everything()), ReplyBody::Done);
+    let rest = ReplyBody::Members(three().members.split_off(1));
+    let removal = (Request::Members(MemberChange::Remove(1)), rest);
+    for ((request, body), is_held) in [(grant, true), (read, true), (removal, false)] {
+        let mut node = following(None);
+        let id = node.send(0, request);
+        let (_, requester, _) = node.forwarded();
+        let reply = Ok(Reply { revision: node.order.watermark(), body });
+        node.hear(LEADER, PeerMessage::Reply { requester, reply, others: 1 });
+        assert_eq!(node.replies.contains_key(&id), !is_held);
+    }
 }
 
 #[test]

@@ -26,6 +26,14 @@ fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
 }
 
 #[test]
+fn a_single_member_records_no_directory_id() {
+    let mut node = Node::new(1, 1);
+    node.turn(0, vec![Input::DirectoryId { member: 1, directory_id: 71 }]);
+    node.settle();
+    assert!(node.engines[0].core.members.configuration.directory_ids.is_empty());
+}
+
+#[test]
 fn a_new_member_that_stops_after_catching_up_does_not_cost_the_quorum() {
     let mut node = with_second_member(false);
     acknowledge_all(&mut node);

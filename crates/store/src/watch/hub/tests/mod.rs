@@ -285,6 +285,17 @@ fn a_compaction_that_a_shard_saw_first_cancels_the_watcher() {
 }
 
 #[test]
+fn a_registration_that_one_shard_finds_compacted_is_undone_in_the_others() {
+    let mut harness = Harness::at(9);
+    harness.create(on("a"));
+    harness.response();
+    let watcher = harness.expect_register();
+    harness.call(|hub, _, out| hub.compacted(watcher, Revision(12), out));
+    assert_eq!(harness.action(), Action::Unregister { watcher });
+    assert_eq!(harness.response().compact_revision, 12);
+}
+
+#[test]
 fn a_stream_without_watchers_has_no_progress() {
     let mut harness = Harness::at(5);
     harness.request_progress();
