@@ -183,6 +183,7 @@ impl World {
                 }
                 self.log(Actor::Client(client), format_args!("gets no response to request {id}"));
                 self.checker.disconnected(id, self.now_ms);
+                self.pins.remove(&id);
                 self.failed_requests.insert(id);
             } else {
                 self.pending.insert(id, (client, place));
