@@ -25,7 +25,7 @@ use cored_store::mvcc;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
 
-use super::cache;
+use super::cache::Warming;
 use super::priority::enter_background;
 use crate::memory::allocator;
 
@@ -80,13 +80,12 @@ impl Background {
         let queue = Arc::clone(&built);
         let latest = checkpoints.shared();
         let hurry = checkpoints.hurry();
-        if let Some(checkpoint) = checkpoints.checkpoint() {
-            cache::warm(Arc::clone(checkpoint));
-        }
         let copying = Arc::new(AtomicBool::new(false));
         let is_copying = Arc::clone(&copying);
         thread::Builder::new().name("background".to_owned()).spawn(move || {
             enter_background();
+            let mut warming = Warming::default();
+            warming.resume(&checkpoints);
             // Remove files left by an earlier process.
             checkpoints.tidy_up();
             let mut scrub = Scrub { part: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };
@@ -125,7 +124,11 @@ impl Background {
                         }
                         is_copying.store(false, Relaxed);
                     }
-                    Job::Drop(layers) => free(layers, &mut checkpoints, &reserve),
+                    Job::Drop(layers) => {
+                        warming.interrupt();
+                        free(layers, &mut checkpoints, &reserve);
+                        warming.resume(&checkpoints);
+                    }
                 }
             }
         })?;

@@ -203,6 +203,32 @@ fn history_is_compacted_automatically() {
     assert_eq!(server.get("a").as_deref(), Some("3"));
 }
 
+/// The thread that fills the cache is still reading the old files then.
+#[test]
+fn a_defragmentation_right_after_a_restart_frees_the_space() {
+    if common::is_other_server() {
+        return;
+    }
+    let mut server = Server::start();
+    let value = "v".repeat(1_000_000);
+    for n in 0..40 {
+        server.put_large(&format!("key{n}"), &value);
+    }
+    assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
+    server.crash();
+    let call = |path: &str, body: Value| assert_eq!(server.call(path, &body).0, 200, "{path}");
+    call("/v3/kv/deleterange", json!({ "key": b64("key"), "range_end": b64("kez") }));
+    call("/v3/kv/compaction", json!({ "revision": server.put("last", "") }));
+    call("/v3/maintenance/defragment", json!({}));
+    assert_eq!(segment_bytes(&server), 0);
+}
+
+fn segment_bytes(server: &Server) -> i64 {
+    let files = std::fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
+    let files = files.flatten().filter(|it| it.path().extension().is_some_and(|it| it == "values"));
+    files.map(|it| it.metadata().expect("a file").len() as i64).sum()
+}
+
 #[test]
 fn db_size_includes_the_garbage_in_segments_until_it_is_defragmented() {
     if common::is_other_server() {
@@ -210,12 +236,6 @@ fn db_size_includes_the_garbage_in_segments_until_it_is_defragmented() {
     }
     let server = Server::start();
     let call = |path: &str, body: Value| assert_eq!(server.call(path, &body).0, 200, "{path}");
-    let files_bytes = || -> i64 {
-        let files = std::fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
-        let files =
-            files.flatten().filter(|it| it.path().extension().is_some_and(|it| it == "values"));
-        files.map(|it| it.metadata().expect("a file").len() as i64).sum()
-    };
     let value = "v".repeat(10_000);
     for n in 0..100 {
         server.put(&format!("key{n}"), &value);
@@ -229,5 +249,5 @@ fn db_size_includes_the_garbage_in_segments_until_it_is_defragmented() {
     common::ctl::output(save.arg(backup)).expect("a backup, and so a checkpoint");
     assert!(number(&status(&server), "dbSize") > 1_000_000);
     call("/v3/maintenance/defragment", json!({}));
-    assert!(number(&status(&server), "dbSize") < 850_000 && files_bytes() < 850_000);
+    assert!(number(&status(&server), "dbSize") < 850_000 && segment_bytes(&server) < 850_000);
 }

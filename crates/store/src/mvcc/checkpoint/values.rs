@@ -347,8 +347,8 @@ impl Checkpoint {
 
     /// Reads each key's latest value into the cache, if that value is in a segment. Does nothing
     /// unless all of these values fit. Calls `pause` after each read, with the value's size in
-    /// bytes.
-    pub fn warm_cache(&self, pause: &mut dyn FnMut(usize)) -> Result<(), ReadError> {
+    /// bytes, and stops if it returns false.
+    pub fn warm_cache(&self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), ReadError> {
         let mut values = Vec::new();
         let capacity_bytes = self.cache().capacity_bytes();
         let mut needed_bytes = 0;
@@ -371,7 +371,9 @@ impl Checkpoint {
         let mut reader = self.reader();
         for value in &values {
             self.cache().insert(value, reader.read(value)?[..].into());
-            pause(value.place.len as usize);
+            if !pause(value.place.len as usize) {
+                break;
+            }
         }
         Ok(())
     }
