@@ -190,7 +190,7 @@ pub async fn serve(
     let source = queue.view().source_record.identity;
     // There is no source after a takeover. The thread then exits without having contacted anything.
     if source == ClusterIdentity::default() {
-        return;
+        return tracing::warn!("this cluster is not a standby; --follow has no effect");
     }
     // The thread may have failed to start.
     let _ = recorded.send(source);
