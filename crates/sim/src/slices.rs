@@ -8,12 +8,12 @@ use std::sync::Arc;
 use cored_engine::request::{Request, Slice, SliceOutput, SliceReply, SortBounds};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
-use cored_store::txn::{self, RowOrder};
+use cored_store::txn;
 use cored_store::types::{KeyRange, Revision};
 use prost::Message as _;
 
 use crate::Random;
-use crate::states::{Rows, to_kv};
+use crate::states::{self, Rows, to_kv};
 use crate::violation::{Violation, expect_equal};
 
 /// A slice of `range` at revision `at`, whose keys are `rows`. The range must not be empty.
@@ -56,12 +56,8 @@ pub(super) fn check(slice: &Slice, reply: &SliceReply, rows: &Rows) -> Result<()
     let mut kvs: Vec<KeyValue> = inside.map(|(key, row)| to_kv(key, row)).collect();
     expect_equal("keys of a slice", &reply.keys, &kvs.len())?;
     let request = &*slice.request;
-    kvs.retain(|kv| {
-        txn::passes_filters(request, Revision(kv.create_revision), Revision(kv.mod_revision))
-    });
-    let order = RowOrder::of(request);
-    let compare =
-        |a: &KeyValue, b: &KeyValue| order.compare(&txn::version_of(a), &txn::version_of(b));
+    kvs.retain(|kv| states::passes_filters(request, kv));
+    let compare = |a: &KeyValue, b: &KeyValue| states::compare(request, a, b);
     if let SliceOutput::Sorted(SortBounds { after: Some(after), .. }) = &slice.output {
         kvs.retain(|kv| compare(after, kv).is_lt());
     }

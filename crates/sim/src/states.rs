@@ -1,5 +1,6 @@
 //! The keys at every revision, and the results that reads and transactions must have on them.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use cored_store::redo::{Change, Write};
 use cored_store::txn;
 use cored_store::txn::gathered_state::{GatheredState, OwnedRow};
 use cored_store::types::{KeyRange, LeaseId, Revision};
+use pb::range_request::{SortOrder, SortTarget};
 use prost::Message as _;
 
 use super::client::LEASES;
@@ -137,18 +139,40 @@ pub(super) fn range(request: &pb::RangeRequest, rows: &Rows) -> pb::RangeRespons
     let kvs: Vec<KeyValue> = inside.map(|(key, row)| to_kv(key, row)).collect();
     let mut response = pb::RangeResponse { count: kvs.len() as i64, ..Default::default() };
     if !request.count_only {
-        let passes = |kv: &KeyValue| {
-            txn::passes_filters(request, Revision(kv.create_revision), modified(kv))
-        };
         response.kvs = kvs;
-        response.kvs.retain(passes);
-        txn::sort_and_limit(request, &mut response);
+        response.kvs.retain(|kv| passes_filters(request, kv));
+        response.kvs.sort_by(|a, b| compare(request, a, b));
+        if request.limit > 0 {
+            response.more = response.kvs.len() > request.limit as usize;
+            response.kvs.truncate(request.limit as usize);
+        }
+        if request.keys_only {
+            response.kvs.iter_mut().for_each(|kv| kv.value.clear());
+        }
     }
     response
 }
 
-fn modified(kv: &KeyValue) -> Revision {
-    Revision(kv.mod_revision)
+/// This and [`compare`] repeat the store's code, because a model that called it would share its bugs.
+pub(super) fn passes_filters(request: &pb::RangeRequest, kv: &KeyValue) -> bool {
+    let bounds = [
+        (kv.mod_revision, request.min_mod_revision, request.max_mod_revision),
+        (kv.create_revision, request.min_create_revision, request.max_create_revision),
+    ];
+    bounds.into_iter().all(|(at, min, max)| at >= min && (max == 0 || at <= max))
+}
+
+/// The order of a range's rows.
+pub(super) fn compare(request: &pb::RangeRequest, a: &KeyValue, b: &KeyValue) -> Ordering {
+    let (first, second) = if request.sort_order() == SortOrder::Descend { (b, a) } else { (a, b) };
+    let by_target = match request.sort_target() {
+        SortTarget::Key => first.key.cmp(&second.key),
+        SortTarget::Version => first.version.cmp(&second.version),
+        SortTarget::Create => first.create_revision.cmp(&second.create_revision),
+        SortTarget::Mod => first.mod_revision.cmp(&second.mod_revision),
+        SortTarget::Value => first.value.cmp(&second.value),
+    };
+    by_target.then(a.key.cmp(&b.key))
 }
 
 /// The expected HashKV result at revision `at`, after a compaction at `compacted`. A write at or

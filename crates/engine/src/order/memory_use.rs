@@ -82,7 +82,11 @@ impl MemoryUse {
 
     /// What can still be borrowed; see [`MemoryPlan::loans`](memory::MemoryPlan::loans).
     pub fn unused_bytes(&self) -> u64 {
-        self.unused_bytes.load(Relaxed).saturating_sub(self.lent_bytes.load(Relaxed))
+        self.unused_bytes.load(Relaxed).saturating_sub(self.lent_bytes())
+    }
+
+    pub fn lent_bytes(&self) -> u64 {
+        self.lent_bytes.load(Relaxed)
     }
 
     /// Changes what one borrower has.

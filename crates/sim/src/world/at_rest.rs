@@ -1,5 +1,5 @@
 //! Checks that an idle member has finished its background work. No response shows work that was
-//! dropped: the garbage only stays, or a limit is enforced with an old count.
+//! dropped: the garbage only stays, memory stays lent, or a limit is enforced with an old count.
 
 use cored_engine::Engine;
 use cored_store::tenants::Kind;
@@ -24,6 +24,7 @@ impl World {
             let Member { order, cores, .. } = &self.members[member];
             let rows = self.invariants.history.states().at(order.watermark())?;
             compare_prefixes(&cores[0].engine, rows)?;
+            expect_equal("the loans of an idle member", &order.usage().memory.lent_bytes(), &0)?;
         }
         Ok(())
     }
