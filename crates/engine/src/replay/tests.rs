@@ -252,9 +252,11 @@ fn mismatched_files_are_rejected() {
     assert_eq!(error(later(at(5, 2)), &state), "epoch 2 cannot follow epoch 1");
     let restored = checkpoint(at(6, 1), &[1, 1], epoch(1, at(6, 0), &[1, 1]));
     assert_eq!(error(two_lanes(), &restored), "epoch 1 cannot follow epoch 1");
-    let lanes =
-        [Lane::from(5).entry(&[write(9, 2, "a")]).entry(&[write(7, 2, "b")]), Lane::from(3)];
-    assert_eq!(error(lanes, &state), "lane 0, entry 6: position 7+2 is not above those before it");
+    for before in [7, 9] {
+        let lane = Lane::from(5).entry(&[write(before, 2, "a")]).entry(&[write(7, 2, "b")]);
+        let expected = "lane 0, entry 6: position 7+2 is not above those before it";
+        assert_eq!(error([lane, Lane::from(3)], &state), expected);
+    }
     let lanes = [Lane::from(6).entry(&[write(7, 2, "a")]), Lane::from(3)];
     assert_eq!(error(lanes, &state), "lane 0: entry 6 follows entry 4");
 }

@@ -14,8 +14,8 @@ use cored_store::types::{KeyRange, LeaseId, Revision};
 use cored_store::work::Meter;
 use pb::request_op::Request as Op;
 
-use super::{Context, OutgoingEvents, Shard};
-use crate::request::ReplyBody;
+use super::{Context, Coverage, OutgoingEvents, Shard};
+use crate::request::{ReadLimits, ReplyBody};
 
 /// Runs a transaction at revision 2.
 fn txn(shard: &mut Shard, ops: [Op; 2]) {
@@ -261,6 +261,21 @@ fn put(shard: &mut Shard, at: i64, key: &str, version: i64, lease: i64) {
     let (create, lease) = (Revision(at + 1 - version), LeaseId(lease));
     let change = ChangeRef::Put { value: b"v", create, version, lease };
     shard.apply_ref((Revision(at), 0), key.as_bytes(), change, &mut OutgoingEvents::default());
+}
+
+#[test]
+fn the_size_limit_of_a_read_applies_to_all_its_rows_together() {
+    let mut shard = Shard::new(Limits::SMALL);
+    for at in 2..12 {
+        put(&mut shard, at, &format!("key{at}"), 1, 0);
+    }
+    let mut fits = |bytes| {
+        let request = pb::RangeRequest::default();
+        let limits = ReadLimits { keys: 100, bytes };
+        shard.range(&request, &KeyRange::all(), Revision(11), Coverage::Whole, limits).is_ok()
+    };
+    assert!(fits(1000));
+    assert!(!fits(100));
 }
 
 fn to_letter(end: &str) -> KeyRange {

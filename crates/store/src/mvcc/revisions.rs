@@ -217,3 +217,30 @@ impl Revisions {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use cored_random::Random;
+
+    use super::*;
+
+    /// A range move brings versions that are older than the receiver's.
+    #[test]
+    fn versions_can_be_inserted_and_removed_in_any_order() {
+        let mut random = Random::new(1);
+        let mut revisions = Revisions::default();
+        let mut model = BTreeMap::new();
+        for slot in 0..5000 {
+            let lowest = 1000 - i64::from(slot) / 5;
+            let id = (Revision(lowest + random.below(500) as i64), 0);
+            if model.remove(&id).is_some() {
+                revisions.remove(id);
+            } else {
+                model.insert(id, slot);
+                revisions.insert(id, slot, 0);
+            }
+            let expected = model.iter().map(|(id, slot)| (*id, *slot));
+            assert!(revisions.from((Revision::ZERO, 0)).eq(expected));
+        }
+    }
+}

@@ -281,6 +281,7 @@ fn two_writes_of_a_key_on_one_branch_are_duplicates() {
         nested(vec![], vec![put("a", "2")]),
     ])));
     assert!(has_duplicates(&txn(vec![put("a", "1"), nested(vec![delete("a", "")], vec![])])));
+    assert!(has_duplicates(&txn(vec![put("a", "1"), nested(vec![], vec![delete("a", "")])])));
 }
 
 /// Comparing operations pairwise would take minutes. Nesting allows this many in one request.

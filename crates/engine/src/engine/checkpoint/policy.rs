@@ -312,6 +312,13 @@ mod tests {
     }
 
     #[test]
+    fn the_log_may_grow_as_large_as_the_index() {
+        let mut policy = grown_by(256, 0);
+        policy.latest.block_bytes = 257 << 20;
+        assert_eq!(policy.thresholds().log_bytes, 257 << 20);
+    }
+
+    #[test]
     fn a_leader_finds_out_whether_its_data_fits_in_a_full_member() {
         let due = |stored_mib: u64, full_elsewhere_mib: u64| {
             let mut policy = grown_by(0, 10);

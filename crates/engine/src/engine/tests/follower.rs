@@ -408,6 +408,17 @@ fn a_late_confirmation_completes_only_the_reads_that_preceded_its_request() {
 }
 
 #[test]
+fn a_frontier_that_the_entries_do_not_reach_is_a_contradiction() {
+    let mut node = following(None);
+    assert!(node.contradiction.is_none());
+    let zero: Arc<[u64]> = [0].into();
+    let at = node.order.position().next_control();
+    let frontier = Frontier { epoch: 5, at, commits: zero.clone(), replicated: zero };
+    node.hear(LEADER, PeerMessage::Frontier(frontier));
+    assert!(matches!(node.contradiction, Some(Contradiction::Missing { .. })));
+}
+
+#[test]
 fn a_waiting_read_asks_a_new_leader_immediately() {
     let mut node = following(None);
     node.send(0, Request::Range(everything()));

@@ -39,6 +39,7 @@ use cored_store::types::{KeyRange, LeaseId};
 use cored_store::watch::{Connection, HubConfig, StreamError, StreamId, WatchInput};
 
 use super::*;
+use crate::lane::Contradiction;
 use crate::memory::Memory;
 use crate::order::Order;
 use crate::replay::CheckpointState;
@@ -77,6 +78,7 @@ struct Node {
     repairs: Vec<u64>,
     /// Whether the member has learned that it was removed.
     is_removed: bool,
+    contradiction: Option<Contradiction>,
     /// Requests, responses and memberships sent to other members.
     sent: Vec<(u64, PeerMessage)>,
     /// Whether this member has requested a pre-vote.
@@ -162,6 +164,7 @@ impl Node {
             speedups: 0,
             repairs: Vec::new(),
             is_removed: false,
+            contradiction: None,
             sent: Vec::new(),
             has_campaigned: false,
             next: 1,
@@ -225,6 +228,7 @@ impl Node {
                 Effect::Fail(upto, error) => self.failed.push((upto, error)),
                 Effect::FailedWatch(stream, error) => self.failed_streams.push((stream, error)),
                 Effect::Removed => self.is_removed = true,
+                Effect::Contradiction(found) => self.contradiction = Some(found),
                 Effect::Background(BackgroundWork::Build(build)) => {
                     self.builds += 1;
                     self.build = Some(build);
