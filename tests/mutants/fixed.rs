@@ -7,6 +7,7 @@ use super::table::Mutant;
 /// mutant. The last column of any other row says why it has none.
 pub const BUGS: &[(&str, &str)] = &[
     ("deposed leader fetched entries", "a deposed leader fetches entries of a later term"),
+    ("had lost lane 0 adopted", "a deposed member keeps a lane under a later leader's membership"),
     ("restart with a large WAL", "an epoch resumes before the logs are replayed"),
     ("paused while members were removed", "a leader adopts the membership of a peer"),
     ("After a crash during a write", "the logged commit index covers entries that are"),
