@@ -31,9 +31,10 @@ class Report:
         return re.search(pattern, self.text)[1]
 
     def source(self):
-        """The release and the commit that were measured, as a link to the report. Earlier reports name only the commit."""
+        """What was measured on which processor, as a link to the report. Earlier reports name no release."""
         release, commit = re.search(r"(?m)^- cored: (?:(.*), )?(commit \w+(?: with changes)?)", self.text).groups()
-        return f"[{release or 'before 0.7.0'}, {commit}]({self.path})"
+        processor = self.find(r"(?m)^- \d+ CPUs \((.*?)\) and ").replace("(R)", "").replace(" Processor", "")
+        return f"[{release or 'before 0.7.0'}, {commit}, {processor}]({self.path})"
 
     def rows(self, heading):
         """The first table whose first column has this heading. Each row maps the headings to its cells."""
@@ -78,7 +79,7 @@ def cluster_lines():
     rounds = report.find(r"medians of (\d+ rounds of [\d.]+ s)")
     puts = report.find(r"after ([\d,]+) puts")
     keys = report.find(r"idle with ([\d,]+) keys")
-    machine = report.find(r"(?m)^- (\d+ CPUs \(.*?\)) and ")
+    machine = report.find(r"(?m)^- (\d+ CPUs) ")
     return [
         f"All members and the load generator share {machine} and one disk, and cored uses "
         f"{report.find(r'with ([a-z_]+) for sockets')}. Keys have 8 bytes and values 256, and both servers compact every "
