@@ -126,8 +126,10 @@ impl World {
     fn elect_best(&mut self, members: impl Iterator<Item = usize>) -> Result<(), EarlyStop> {
         /// The longest wait for a member that has failed often, and time for the transfers.
         const WITHIN_MS: u64 = 700_000;
-        let best = members.map(|at| self.members[at].priority).max();
+        let members: Vec<usize> = members.collect();
         self.work_within(WITHIN_MS, "the voter with the highest priority does not lead", |world| {
+            // A member that restarts to install a checkpoint draws a new priority.
+            let best = members.iter().map(|at| world.members[*at].priority).max();
             world.leader().map(|at| world.members[at].priority) == best
         })
     }
