@@ -10,6 +10,7 @@ use std::time::Duration;
 use cored_engine::request::{Error, Import, Reply, Request};
 use cored_follow::{Command, EngineReply};
 use cored_proto::coredpb::StandbyReport;
+use cored_store::redo::{Change, Chunks};
 use cored_store::txn::cost;
 use futures_channel::oneshot;
 
@@ -242,7 +243,7 @@ impl World {
             let client = self.clients.len() + member;
             self.send_request_to((member, 0), client, Request::Import(Box::new(earlier)));
         }
-        if is_kept && !import.revisions.is_empty() {
+        if is_kept && !import.revisions.is_empty() && has_all_leases(import) {
             self.following.as_mut().expect("as above").imported = Some((**import).clone());
         }
     }
@@ -266,4 +267,15 @@ impl World {
         }
         Err(self.stuck("the cluster does not take over").into())
     }
+}
+
+/// Whether `import` has every lease to which it attaches a key. That of a closing feed omits the
+/// standby's own, and so is valid only until the next revocation.
+fn has_all_leases(import: &Import) -> bool {
+    import.revisions.iter().flat_map(Chunks::to_vec).all(|write| match write.change {
+        Change::Put { lease, .. } if lease.is_some() => {
+            import.leases.iter().any(|(id, _)| *id == lease)
+        }
+        _ => true,
+    })
 }
