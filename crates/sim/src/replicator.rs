@@ -2,6 +2,7 @@
 //! wakes it: the simulation polls it, and every wait checks its condition again.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -226,7 +227,8 @@ impl Environment for Simulated {
             environment: Simulated(Rc::clone(&self.0)),
             member: self.0.endpoint.get(),
             restarts: self.0.source.borrow().restarts,
-            last: Revision::ZERO,
+            last: Cell::default(),
+            arrived: RefCell::default(),
         })
     }
 
@@ -245,7 +247,10 @@ struct SimulatedSession {
     /// The member that it is connected to, and [`Source::restarts`] at that time.
     member: usize,
     restarts: u64,
-    last: Revision,
+    /// The last revision that has arrived, once the watch has started.
+    last: Cell<Option<Revision>>,
+    /// The revisions that have arrived during other calls. They outlive the connection.
+    arrived: RefCell<VecDeque<Changes>>,
 }
 
 impl SimulatedSession {
@@ -253,10 +258,35 @@ impl SimulatedSession {
         let shared = &self.environment.0;
         shared.endpoint.get() != self.member || shared.source.borrow().restarts != self.restarts
     }
+
+    /// Takes the watch's next revision from the source, if that arrives now.
+    fn receive(&self) -> Poll<Result<Changes, history::Error>> {
+        if self.is_closed() {
+            return Poll::Ready(Err(Error::Silent.into()));
+        }
+        let shared = &self.environment.0;
+        let source = shared.source.borrow();
+        let Some(last) = self.last.get() else { return Poll::Pending };
+        if !source.serves_at(self.member) || shared.one_in(4) {
+            return Poll::Pending;
+        }
+        let next = last.next();
+        let compacted = source.compacted();
+        if compacted > last {
+            let error = history::Error::Compacted { next: next.0, compacted: compacted.0 };
+            return Poll::Ready(Err(error));
+        }
+        let Some(changes) = source.changes(next) else { return Poll::Pending };
+        self.last.set(Some(next));
+        Poll::Ready(Ok(changes))
+    }
 }
 
 impl Remote for SimulatedSession {
     async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
+        while let Poll::Ready(Ok(changes)) = self.receive() {
+            self.arrived.borrow_mut().push_back(changes);
+        }
         Ok(self.environment.0.call(self.member, request, || self.is_closed()).await?)
     }
 }
@@ -288,31 +318,15 @@ impl Session for SimulatedSession {
     }
 
     async fn watch(&mut self, last: Revision) -> Result<(), cored_follow::Error> {
-        self.last = last;
+        self.last.set(Some(last));
         Ok(())
     }
 
     async fn next(&mut self) -> Result<Changes, history::Error> {
-        let shared = Rc::clone(&self.environment.0);
-        poll_fn(|_| {
-            if self.is_closed() {
-                return Poll::Ready(Err(Error::Silent.into()));
-            }
-            let source = shared.source.borrow();
-            if !source.serves_at(self.member) || shared.one_in(4) {
-                return Poll::Pending;
-            }
-            let next = self.last.next();
-            let compacted = source.compacted();
-            if compacted > self.last {
-                let error = history::Error::Compacted { next: next.0, compacted: compacted.0 };
-                return Poll::Ready(Err(error));
-            }
-            let Some(changes) = source.changes(next) else { return Poll::Pending };
-            self.last = next;
-            Poll::Ready(Ok(changes))
-        })
-        .await
+        if let Some(changes) = self.arrived.get_mut().pop_front() {
+            return Ok(changes);
+        }
+        poll_fn(|_| self.receive()).await
     }
 
     async fn compacted(&self) -> Result<i64, cored_follow::Error> {
