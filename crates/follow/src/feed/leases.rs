@@ -45,11 +45,16 @@ impl<S: Session> Feed<S> {
         ids.dedup();
         for ids in ids.chunks(RECHECKED_AT_TAKEOVER) {
             let mut leases = self.granted_ttls(ids).await?;
-            leases.retain(|lease| lease.ttl_s > 0 || self.leases.contains(&lease.id));
-            self.leases.extend(leases.iter().map(|lease| lease.id));
             let at = latest(&self.session, sink.revision()).await?;
-            for revoked in sink.set_leases(leases, at).await? {
-                self.leases.remove(&revoked);
+            // The feed may be closed during any wait, and then relies on the sink having all of
+            // `self.leases`. So a lease leaves that set before its revocation, and enters it only
+            // after its grant.
+            leases.retain(|lease| lease.ttl_s > 0 || self.leases.remove(&lease.id));
+            let passed: Vec<LeaseId> = leases.iter().map(|lease| lease.id).collect();
+            let revoked = sink.set_leases(leases, at).await?;
+            self.leases.extend(passed);
+            for id in revoked {
+                self.leases.remove(&id);
             }
         }
         Ok(())

@@ -16,6 +16,8 @@
 //! [`Error::Diverged`].
 
 mod leases;
+#[cfg(test)]
+mod tests;
 mod users;
 
 use std::collections::BTreeSet;
