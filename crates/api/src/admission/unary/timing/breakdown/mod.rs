@@ -88,7 +88,11 @@ impl<'a> Breakdown<'a> {
                 let progress = timeline(owner);
                 let Some(before) = progress.last(|sample| sample.at < from) else { return };
                 if before.at < from {
-                    progress.first(from, |sample| sample.logged > before.logged)
+                    // Of several records at that time, the earlier ones may be durable already.
+                    let until = self.at + SAMPLE_INTERVAL;
+                    let around = progress.last(|sample| sample.at <= until).unwrap_or(before);
+                    let logged = around.logged.max(before.logged + 1);
+                    progress.first(from, |sample| sample.logged >= logged)
                 } else {
                     // The timeline does not reach back that far.
                     Some(ProgressSample { at: from, ..before })

@@ -110,6 +110,18 @@ fn a_write_waits_for_its_disk_its_quorum_and_other_lanes() {
 }
 
 #[test]
+fn a_failed_write_is_not_taken_for_the_one_just_before_it() {
+    let mut member = Member::new(true, false);
+    member.turn(1, 11, |it| {
+        it.logged = 1;
+        it.durable = 1;
+    });
+    member.dequeue(0);
+    member.log(12);
+    assert_eq!(member.failed_put(), "disk 88, core 2");
+}
+
+#[test]
 fn a_single_member_never_waits_for_a_quorum() {
     let mut member = Member::new(true, false);
     member.dequeue(0);
