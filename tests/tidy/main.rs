@@ -105,6 +105,8 @@ const CLOCK_USES: &[&str] = &[
 
 /// Test code that may use the clock directly.
 const CLOCK_USERS: &[&str] = &[
+    // A fake clock, which stands still.
+    "crates/follow/src/feed/tests.rs",
     // The tests of `sleep` itself.
     "crates/net/src/runtime/tests.rs",
     // A fake server that limits its rate.
