@@ -105,7 +105,7 @@ const CLOCK_USES: &[&str] = &[
 
 /// Test code that may use the clock directly.
 const CLOCK_USERS: &[&str] = &[
-    // A fake clock, which stands still.
+    // A fake source, which implements the clock.
     "crates/follow/src/feed/tests.rs",
     // The tests of `sleep` itself.
     "crates/net/src/runtime/tests.rs",
