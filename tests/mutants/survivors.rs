@@ -58,6 +58,12 @@ pub const SURVIVORS: &[(&str, &str)] = &[
          `a_deposed_member_commits_nothing_in_its_other_lanes_under_a_newer_quorum` tests it.",
     ),
     (
+        "a deposed leader fetches entries of a later term",
+        "The state is rare, and found from some first seeds only: the winner of lane 0 must be \
+         deposed while it fetches, and a delayed vote must then arrive. \
+         `entries_of_a_later_term_are_not_fetched` tests it.",
+    ),
+    (
         "a watch request overtakes deferred ones",
         "The state is too rare: a client with a deferred request must have read only a part of its \
          backlog when it sends the next one. The order of the responses would show it.",
