@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::common;
 use crate::common::Http;
 use crate::common::cluster::Cluster;
+use crate::common::http::b64;
 use crate::common::wait::wait_until;
 use serde_json::json;
 
@@ -248,7 +249,8 @@ fn members_that_began_with_different_data_do_not_form_one_cluster() {
 }
 
 /// Two members start with `--follow` and copy the source's data. The third starts later without the
-/// flag. It must get that data too, rather than apply the leader's log to an empty store.
+/// flag. It must get that data too, rather than apply the leader's log to an empty store. It cannot
+/// ask the source, so it must not serve that data as the latest.
 #[test]
 fn an_empty_member_receives_the_initial_data_of_its_cluster() {
     let (source, mut cluster) = source_and_empty_cluster();
@@ -259,6 +261,12 @@ fn an_empty_member_receives_the_initial_data_of_its_cluster() {
     cluster.restart(2);
     cluster.wait_ready(2);
     cluster.wait_equal();
+
+    let key = json!({ "key": b64("copied") });
+    for (path, body) in [("kv/range", &key), ("kv/put", &key), ("standby/status", &json!({}))] {
+        let (_, response) = cluster.call(2, &format!("/v3/{path}"), body);
+        assert!(response.to_string().contains("started without --follow"), "{path}: {response}");
+    }
 }
 
 #[test]

@@ -144,6 +144,7 @@ impl Api {
     }
 
     async fn admit(&self, call: &mut Call) -> Result<(), Status> {
+        self.require_source(call.method)?;
         let may_proxy = self.may_proxy(call.method);
         if may_proxy && matches!(call.who, Credential::Invalid) {
             call.is_known_at_source = Box::pin(self.is_known_at_source(call)).await;

@@ -27,7 +27,7 @@ use prost::Message as _;
 use crate::call::Call;
 use crate::methods::{Effect, Handler, Place, properties};
 use crate::shares::memory::UNCHARGED_BYTES;
-use crate::status::{Code, FENCED, Status};
+use crate::status::{Code, FENCED, NO_FOLLOW_FLAG, Status};
 use crate::stream::{Requests, Responses};
 use crate::upstream::{STREAM_MESSAGE_BYTES, STREAM_WINDOW_BYTES, StreamEvent, Upstream};
 use crate::{Api, Caller, Response, validate};
@@ -97,6 +97,18 @@ impl Api {
             return Ok(());
         }
         Err(Status { code: Code::Unavailable, message: state.name().into() })
+    }
+
+    /// Fails a call that needs the source, at a standby's member that was not told where that is. Its
+    /// own data is stale. An administrator may still log in, compare that data and save it.
+    #[inline]
+    pub(super) fn require_source(&self, method: Method) -> Result<(), Status> {
+        if self.settings.source.is_some() || !self.queue.view().follows {
+            return Ok(());
+        }
+        let is_own = properties(method).place == Place::Local
+            || matches!(method, Method::Authenticate | Method::HashKV | Method::Snapshot);
+        if is_own { Ok(()) } else { Err(NO_FOLLOW_FLAG) }
     }
 
     /// Returns the source if this call must be proxied.

@@ -5,7 +5,7 @@ use cored_store::standby::State;
 
 use crate::Api;
 use crate::call::Call;
-use crate::status::{Code, Status};
+use crate::status::{Code, NO_FOLLOW_FLAG, Status};
 use crate::upstream::Command;
 
 const NO_STANDBY: Status = Status::fixed(Code::FailedPrecondition, "this cluster is not a standby");
@@ -37,7 +37,10 @@ impl Api {
         &self,
         command: Command,
     ) -> Result<coredpb::StandbyReport, Status> {
-        let source = self.settings.source.as_ref().ok_or(NO_STANDBY)?;
+        let Some(source) = &self.settings.source else {
+            let follows = self.queue.view().follows;
+            return Err(if follows { NO_FOLLOW_FLAG } else { NO_STANDBY });
+        };
         match source.command(command).await {
             Some(report) => Ok(report),
             None if self.queue.view().follows => Err(Status::TOO_MANY_REQUESTS),
