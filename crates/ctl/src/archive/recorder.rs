@@ -260,8 +260,11 @@ impl<'a> Recorder<'a> {
             let known_s = self.leases.entry(id).or_insert(0);
             if let Ok(index) = leases.binary_search_by_key(&id, |lease| lease.id)
                 && leases[index].ttl_s > 0
+                && leases[index].ttl_s != *known_s
             {
                 *known_s = leases[index].ttl_s;
+                // What earlier polls have found is outdated, and must not be recorded after this.
+                self.lease_changes.retain(|(_, polled)| polled.id != id);
             }
             let ttl_s = *known_s;
             if ttl_s > 0 && self.file.leases.insert(id, ttl_s) != Some(ttl_s) {
@@ -444,4 +447,40 @@ impl Sink<SavedSnapshot> for Recorder<'_> {
 /// Wall-clock time in milliseconds since the Unix epoch.
 fn now_ms() -> i64 {
     cored_os::unix_ms().cast_signed()
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_proto::mvccpb::{Event, KeyValue};
+    use futures_lite::future::block_on;
+
+    use super::super::changes::Kind;
+    use super::*;
+
+    #[test]
+    fn a_poll_does_not_overwrite_the_ttl_of_a_lease_that_was_granted_again() {
+        for polled_s in [0, 3] {
+            let queue = Queue::without_uploads();
+            let source = ClusterIdentity { cluster_id: 9, incarnation: 7 };
+            let mut recorder = Recorder::begin(&queue, Duration::MAX, source, Revision(1));
+            let lease = |ttl_s| vec![LeaseTtl { id: LeaseId(7), ttl_s }];
+            block_on(recorder.set_leases(lease(polled_s), Revision(2))).expect("it is queued");
+
+            let kv = KeyValue {
+                key: "a".into(),
+                create_revision: 2,
+                mod_revision: 2,
+                version: 1,
+                lease: 7,
+                ..KeyValue::default()
+            };
+            let events = vec![Event { kv: Some(kv), ..Event::default() }];
+            let put = vec![Changes { revision: 2, events }];
+            block_on(recorder.apply(put, lease(3600))).expect("it is recorded");
+
+            let file = recorder.writer.complete().expect("a valid file");
+            let last = file.records().filter(|record| record.kind == Kind::Lease).last();
+            assert_eq!(last.expect("a lease").lease().ttl_s, 3600, "after {polled_s}");
+        }
+    }
 }

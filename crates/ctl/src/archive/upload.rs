@@ -61,6 +61,12 @@ pub struct Queue {
 }
 
 impl Queue {
+    #[cfg(test)]
+    pub fn without_uploads() -> Queue {
+        let sender = mpsc::channel(0).0.into();
+        Queue { sender, last_number: 0.into(), last_revision: 0.into(), stored: Rc::default() }
+    }
+
     pub fn push(&self, upload: Upload) -> Outcome {
         let ChangeFile { number, last, .. } = upload.changes;
         assert_eq!(number, self.last_number.get() + 1, "the numbers have no gaps");
