@@ -15,44 +15,44 @@ thread_local!(static RUNNING: Cell<Release> = const { Cell::new(Release::OWN) })
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Release(u16);
 
-const V0_6: Release = Release::new(0, 6);
 const V0_7: Release = Release::new(0, 7);
+const V0_8: Release = Release::new(0, 8);
 
 /// The history of one kind of format, from [`Release::OLDEST`] on: each release that extended it,
 /// paired with the highest tag or version number that the release can read.
 pub type Formats = &'static [(Release, u8)];
 
 /// The tags of log records: writes, control records and memberships (the module `redo`).
-pub const RECORDS: Formats = &[(V0_6, 25), (V0_7, 26)];
+pub const RECORDS: Formats = &[(V0_7, 26)];
 
 /// Peer message tags (the engine's `codec`).
-pub const MESSAGES: Formats = &[(V0_6, 16)];
+pub const MESSAGES: Formats = &[(V0_7, 16)];
 
 /// Request tags in peer messages.
-pub const REQUESTS: Formats = &[(V0_6, 28), (V0_7, 29)];
+pub const REQUESTS: Formats = &[(V0_7, 29)];
 
 /// Reply tags in peer messages.
-pub const REPLIES: Formats = &[(V0_6, 13)];
+pub const REPLIES: Formats = &[(V0_7, 13)];
 
 /// Error codes in peer replies.
-pub const ERRORS: Formats = &[(V0_6, 40)];
+pub const ERRORS: Formats = &[(V0_7, 40)];
 
 /// Versions of the checkpoint manifest.
-pub const MANIFESTS: Formats = &[(V0_6, 4)];
+pub const MANIFESTS: Formats = &[(V0_7, 4)];
 
 /// Versions of the data directory's `identity` file. A member writes this file before it knows the
 /// cluster version, so every release that can be in the cluster must be able to read it.
-pub const IDENTITIES: Formats = &[(V0_6, 5)];
+pub const IDENTITIES: Formats = &[(V0_7, 5)];
 
 impl Release {
-    pub const OWN: Release = V0_7;
+    pub const OWN: Release = V0_8;
 
     /// The oldest release whose members can be in a cluster with members of this release, and whose
     /// formats this release reads.
-    pub const OLDEST: Release = V0_6;
+    pub const OLDEST: Release = V0_7;
 
     /// All releases that can be in a cluster, oldest first.
-    const ALL: &'static [Release] = &[V0_6, V0_7];
+    const ALL: &'static [Release] = &[V0_7, V0_8];
 
     /// The release whose formats this thread accepts: [`Release::OWN`], except inside
     /// [`Release::run`].
@@ -174,16 +174,16 @@ mod tests {
 
     #[test]
     fn a_release_knows_its_formats_and_older_ones() {
-        let extended: Formats = &[(V0_6, 3), (V0_7, 5)];
-        assert_eq!([Release::default(), V0_6, V0_7].map(|it| it.latest(extended)), [0, 3, 5]);
-        assert!(V0_7.knows(extended, 5) && !V0_6.knows(extended, 4));
-        assert!(V0_6.knows(RECORDS, 25) && !V0_6.knows(RECORDS, 26));
-        assert!(Release::default().knows(RECORDS, 25) && !Release::default().knows(RECORDS, 26));
+        let extended: Formats = &[(V0_7, 3), (V0_8, 5)];
+        assert_eq!([Release::default(), V0_7, V0_8].map(|it| it.latest(extended)), [0, 3, 5]);
+        assert!(V0_8.knows(extended, 5) && !V0_7.knows(extended, 4));
+        assert!(V0_7.knows(RECORDS, 26) && !V0_7.knows(RECORDS, 27));
+        assert!(Release::default().knows(RECORDS, 26) && !Release::default().knows(RECORDS, 27));
     }
 
     #[test]
-    #[should_panic(expected = "members of release 0.6 do not know tag 26")]
+    #[should_panic(expected = "members of release 0.7 do not know tag 27")]
     fn writing_an_unknown_tag_panics() {
-        V0_6.check(RECORDS, 26);
+        V0_7.check(RECORDS, 27);
     }
 }
