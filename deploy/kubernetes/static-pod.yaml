@@ -3,7 +3,7 @@
 #   etcd:
 #     local:
 #       imageRepository: registry.example
-#       imageTag: 0.7.0-root
+#       imageTag: 0.8.0-root
 #
 # Do not install this file: `kubeadm upgrade` regenerates the manifest from the ClusterConfiguration. To migrate from etcd,
 # change the image there and in your manifest, and keep the directory /var/lib/etcd. ../README.md has the steps.
@@ -24,7 +24,7 @@ spec:
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: etcd
-      image: registry.example/etcd:0.7.0-root
+      image: registry.example/etcd:0.8.0-root
       imagePullPolicy: IfNotPresent
       command:
         - etcd

@@ -236,24 +236,6 @@ fn front_config(
     }
 }
 
-/// Stops a member that has joined a standby of 0.6, whose source it cannot know. Its checkpoint does not
-/// show that, because the takeover may follow in the log.
-async fn reject_older_standby(queue: Rc<RequestQueue>, shared: Arc<Shared>, events: Sender<Event>) {
-    let is_older = || {
-        let view = queue.view();
-        view.follows && view.source_record.identity.cluster_id == 0
-    };
-    queue.auth_known().await;
-    while is_older() {
-        if queue.call(Permit::MEMBER, Request::ReadIndex).await.is_ok() && is_older() {
-            let failure = cored_disk::Error::OlderStandby { path: shared.config.member_dir() };
-            // The receiver is only dropped when the process exits.
-            return drop(events.send(Event::Failed(failure.into())));
-        }
-        runtime::sleep(PUBLISH_RETRY_INTERVAL).await;
-    }
-}
-
 /// Spawns core 0's background tasks.
 fn start_tasks(
     shared: &Arc<Shared>,
@@ -271,7 +253,6 @@ fn start_tasks(
         return;
     }
     runtime::spawn(publish(Rc::clone(queue), Arc::clone(&shared.members)));
-    runtime::spawn(reject_older_standby(Rc::clone(queue), Arc::clone(shared), events.clone()));
     if shared.has_initial_corrupt_check {
         let queue = Rc::clone(queue);
         let shared = Arc::clone(shared);

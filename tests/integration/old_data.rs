@@ -14,10 +14,11 @@ use crate::common::wait::wait_until;
 use crate::common::{Process, Server, ServerSetup};
 
 /// The releases whose data directories are rejected, and the reason that the error must give.
-const REJECTED: [(&str, &str); 3] = [
+const REJECTED: [(&str, &str); 4] = [
     ("0.2.0", "the layout of cored 0.1 and 0.2"),
     ("0.4.0", "the format 3"),
     ("0.5.0", "the cluster version 0.5"),
+    ("0.6.0", "the cluster version 0.6"),
 ];
 
 /// The last release whose backups have an older format.
@@ -78,7 +79,7 @@ fn releases(suffix: &str) -> Vec<(String, PathBuf)> {
         Some((release, path))
     };
     let found: Vec<_> = paths.filter_map(release).collect();
-    assert!(found.iter().any(|(release, _)| release == "0.6.0"), "a release is missing: {found:?}");
+    assert!(found.iter().any(|(release, _)| release == "0.7.0"), "a release is missing: {found:?}");
     found
 }
 
@@ -138,7 +139,7 @@ fn check_rejected(archive: &Path, reason: &str) {
     for flags in [&[][..], &["--follow=http://127.0.0.1:1"]] {
         let (status, output) = Process::spawn(place.command().args(flags)).end();
         assert_eq!(status.code(), Some(16), "{output}");
-        assert!(output.contains(reason) && output.contains("run cored 0.6"), "{output}");
+        assert!(output.contains(reason) && output.contains("run cored 0.7"), "{output}");
     }
     let diff = Command::new("diff").arg("-r").arg(place.data()).arg(untouched.data()).status();
     assert!(diff.expect("there is diff").success());
@@ -154,14 +155,14 @@ fn unpack_backup(release: &str, place: &ServerSetup) -> PathBuf {
     backup
 }
 
-fn restore(coredctl: &Path, backup: &Path, place: &ServerSetup) -> (ExitStatus, String) {
-    let mut restore = Command::new(coredctl);
+fn restore(backup: &Path, place: &ServerSetup) -> (ExitStatus, String) {
+    let mut restore = Command::new(common::ctl::binary());
     restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(place.data());
     Process::spawn(&mut restore).end()
 }
 
 fn check_restored(backup: &Path, place: ServerSetup) {
-    let (status, output) = restore(&common::ctl::binary(), backup, &place);
+    let (status, output) = restore(backup, &place);
     assert!(status.success(), "{output}");
     let server = Server::start_in(place, |_| ());
     assert_eq!(keys(&server, 0), BEFORE);
@@ -179,7 +180,7 @@ fn a_backup_is_restored_or_rejected_with_advice() {
         let place = ServerSetup::new();
         let backup = unpack_backup(&release, &place);
         if release == OLDER_BACKUP {
-            let (status, output) = restore(&common::ctl::binary(), &backup, &place);
+            let (status, output) = restore(&backup, &place);
             assert_eq!(status.code(), Some(16), "{output}");
             assert!(output.contains("Restore it with coredctl 0.6"), "{output}");
             assert!(!place.data().exists());
@@ -189,32 +190,13 @@ fn a_backup_is_restored_or_rejected_with_advice() {
     }
 }
 
-/// Follows the advice for an older backup. Its segments have no IDs, and the previous release keeps them.
-pub(crate) fn check_older_backup_through(previous: &Path) {
-    let coredctl = previous.with_file_name("coredctl");
-    let restored = |binary: PathBuf| {
-        let place = ServerSetup { binary, ..ServerSetup::new() };
-        let (status, output) = restore(&coredctl, &unpack_backup(OLDER_BACKUP, &place), &place);
-        assert!(status.success(), "{output}");
-        Server::start_in(place, |_| ())
-    };
-    assert_eq!(keys(&restored(common::binary()), 0), BEFORE);
-
-    let server = restored(previous.to_owned());
-    let place = ServerSetup::new();
-    let backup = place.directory.path().join("backup");
-    let save = ["snapshot", "save", "--native", backup.to_str().expect("UTF-8")];
-    common::ctl::run(&[server.port()], &save).expect("it is saved");
-    check_restored(&backup, place);
-}
-
-/// Follows the advice for an older directory. Its checkpoint and most of its log remain those of 0.5.
+/// Follows the advice for an older directory. Its checkpoint and most of its log remain those of 0.6.
 pub(crate) fn check_older_directory_through(previous: &Path) {
-    let found = releases(".tar.gz").into_iter().find(|(name, _)| name == "0.5.0");
+    let found = releases(".tar.gz").into_iter().find(|(name, _)| name == "0.6.0");
     let place = ServerSetup { binary: previous.to_owned(), ..unpack(&found.expect("a fixture").1) };
     let mut server = Server::start_in(place, |_| ());
-    wait_until("the cluster has the version 0.6", || {
-        server.call("/v3/maintenance/status", &json!({})).1["coredClusterVersion"] == "0.6"
+    wait_until("the cluster has the version 0.7", || {
+        server.call("/v3/maintenance/status", &json!({})).1["coredClusterVersion"] == "0.7"
     });
     server.process.kill();
     check(ServerSetup { binary: common::binary(), ..server.place });

@@ -1,4 +1,4 @@
-//! Clusters with members of release 0.6.0: a rolling upgrade under load, a downgrade, and
+//! Clusters with members of release 0.7.0: a rolling upgrade under load, a downgrade, and
 //! checkpoints that are copied between the releases. The suite `upgrade` builds that release from
 //! its commit, and passes it as `CORED_PREVIOUS`.
 
@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use crate::common::certificates::Authority;
 use crate::common::cluster::{AUTO_MEMBERSHIP, Cluster};
-use crate::common::wait::{wait_for, wait_until};
+use crate::common::wait::wait_until;
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
-use crate::common::{Http, Process, READY, ServerSetup, TIMEOUT, binary, ctl};
+use crate::common::{Http, READY, TIMEOUT, binary, ctl};
 use crate::old_data;
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ fn previous_release() -> PathBuf {
 /// Starts three members, and stores values that are large enough for segments.
 fn start(binary: &Path) -> Cluster {
     let cluster = Cluster::start_three(binary, "http", |_| Vec::new());
-    wait_for_version(&cluster, "0.6");
+    wait_for_version(&cluster, "0.7");
     write_large_values(&cluster, 0);
     cluster
 }
@@ -68,7 +68,6 @@ fn replace(cluster: &mut Cluster, at: usize, binary: PathBuf) {
     let (status, output) = cluster.members[at].process.end();
     assert!(status.success(), "{output}");
     cluster.members[at].place.binary = binary;
-    // The older release would reject the flag, but only warns of the variable.
     cluster.restart_with(at, |command| _ = command.env("CORED_MIN_SHARDS", "2"));
     cluster.wait_ready(at);
     grant(cluster, at);
@@ -94,7 +93,7 @@ fn rotate_leadership(cluster: &Cluster, writers: &Writers) {
 }
 
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
-    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.6" }))
+    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.7" }))
 }
 
 #[test]
@@ -112,7 +111,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
             "--peer-client-cert-auth".to_owned(),
         ]
     });
-    wait_for_version(&cluster, "0.6");
+    wait_for_version(&cluster, "0.7");
     write_large_values(&cluster, 0);
     (0..3).for_each(|at| grant(&cluster, at));
     // The `Workload` clients verify what they read and must see no errors. The `Writers` measure
@@ -122,11 +121,11 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     writers.wait_for(200);
     writers.measure();
     for at in 0..3 {
-        assert_eq!(versions(&cluster, at), ["0.6", "0.6"]);
+        assert_eq!(versions(&cluster, at), ["0.7", "0.7"]);
         replace(&mut cluster, at, next.clone());
         rotate_leadership(&cluster, &writers);
     }
-    wait_for_version(&cluster, "0.7");
+    wait_for_version(&cluster, "0.8");
     write_large_values(&cluster, 1);
     writers.wait_for(200);
 
@@ -143,10 +142,10 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     cluster.wait_ready(2);
 
     let (status, response) = downgrade(&cluster, "ENABLE");
-    assert_eq!((status, &response["version"]), (200, &json!("0.6")), "{response}");
+    assert_eq!((status, &response["version"]), (200, &json!("0.7")), "{response}");
     let (_, response) = downgrade(&cluster, "VALIDATE");
     assert_eq!(response["message"], "etcdserver: cluster has a downgrade job in progress");
-    wait_for_version(&cluster, "0.6");
+    wait_for_version(&cluster, "0.7");
     for at in 0..3 {
         replace(&mut cluster, at, old.clone());
         rotate_leadership(&cluster, &writers);
@@ -177,41 +176,19 @@ fn take_over(standby: &Cluster) {
 
 #[test]
 #[ignore = "it needs another build"]
-fn a_cluster_that_follows_is_upgraded_only_after_its_takeover() {
-    let (_source, mut standby) = migration(&previous_release());
-    standby.members[2].process.kill();
-    standby.members[2].place.binary = binary();
-    standby.restart(2);
-    let (status, output) = standby.members[2].process.end();
-    assert_eq!(status.code(), Some(16), "{output}");
-    assert!(output.contains("coredctl follow take-over"), "{output}");
-    standby.members[2].place.binary = previous_release();
-    standby.restart(2);
-    standby.wait_ready(2);
-
-    // Nor does a new member join it.
-    let place = ServerSetup::new();
-    let url = format!("http://127.0.0.1:{}", place.peer);
-    let add = json!({ "peerURLs": [url], "isLearner": true });
-    let added = wait_for("it is added", || {
-        let (status, response) = standby.call(0, "/v3/cluster/member/add", &add);
-        (status == 200).then_some(response)
-    });
-    let mut list = format!("--initial-cluster=under-test={url}");
-    for (at, member) in standby.members.iter().enumerate() {
-        list += &format!(",m{at}=http://127.0.0.1:{}", member.place.peer);
-    }
-    let mut joiner = place.command();
-    let (status, output) =
-        Process::spawn(joiner.args([&list, "--initial-cluster-state=existing"])).end();
-    assert!(status.code() == Some(16) && output.contains("still follows"), "{output}");
-    let remove = json!({ "ID": added["member"]["ID"] });
-    wait_until("it is removed", || standby.call(0, "/v3/cluster/member/remove", &remove).0 == 200);
-
-    take_over(&standby);
-    (0..3).for_each(|at| replace(&mut standby, at, binary()));
+fn a_cluster_is_upgraded_while_it_follows() {
+    let (source, mut standby) = migration(&previous_release());
     wait_for_version(&standby, "0.7");
-    write_large_values(&standby, 1);
+    for at in 0..3 {
+        standby.members[at].process.kill();
+        standby.members[at].place.binary = binary();
+        standby.restart(at);
+        standby.wait_ready(at);
+        write_large_values(&source, at + 1);
+    }
+    wait_for_version(&standby, "0.8");
+    take_over(&standby);
+    (0..3).for_each(|at| check_large_values(&standby, at, 3));
 }
 
 #[test]
@@ -221,7 +198,7 @@ fn a_cluster_that_has_taken_over_is_downgraded() {
     take_over(&cluster);
     let (status, response) = downgrade(&cluster, "ENABLE");
     assert_eq!(status, 200, "{response}");
-    wait_for_version(&cluster, "0.6");
+    wait_for_version(&cluster, "0.7");
     (0..3).for_each(|at| replace(&mut cluster, at, previous_release()));
     write_large_values(&cluster, 1);
 }
@@ -230,15 +207,15 @@ fn a_cluster_that_has_taken_over_is_downgraded() {
 #[ignore = "it needs another build"]
 fn a_directory_that_was_downgraded_once_more_is_rejected() {
     let mut cluster = start(&previous_release());
-    let body = json!({ "action": "ENABLE", "version": "0.5" });
+    let body = json!({ "action": "ENABLE", "version": "0.6" });
     assert_eq!(cluster.call(0, "/v3/maintenance/downgrade", &body).0, 200);
-    wait_for_version(&cluster, "0.5");
+    wait_for_version(&cluster, "0.6");
     cluster.members[2].process.kill();
     cluster.members[2].place.binary = binary();
     cluster.restart(2);
     let (status, output) = cluster.members[2].process.end();
     assert_eq!(status.code(), Some(16), "{output}");
-    assert!(output.contains("has the cluster version 0.5"), "{output}");
+    assert!(output.contains("has the cluster version 0.6"), "{output}");
 }
 
 /// A cluster logs no version until all its members have started once.
@@ -262,7 +239,7 @@ fn a_cluster_without_a_version_is_upgraded() {
     cluster.members[2].place.binary = binary();
     cluster.restart(2);
     cluster.wait_ready(2);
-    wait_for_version(&cluster, "0.7");
+    wait_for_version(&cluster, "0.8");
     assert!(Http::connect(cluster.ports()[2]).get(&key).expect("a response") == Some(value));
     cluster.wait_equal();
 }
@@ -271,7 +248,7 @@ fn a_cluster_without_a_version_is_upgraded() {
 #[ignore = "it needs another build"]
 fn members_of_both_releases_copy_checkpoints_from_each_other() {
     for (senders, receiver) in [(previous_release(), binary()), (binary(), previous_release())] {
-        // One member keeps the cluster version at 0.6.
+        // One member keeps the cluster version at 0.7.
         let mut cluster = start(&previous_release());
         (0..2).for_each(|at| replace(&mut cluster, at, senders.clone()));
         write_large_values(&cluster, 1);
@@ -302,7 +279,7 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
         rotate_leadership(&cluster, &writers);
         write_large_values(&cluster, 2);
         writers.end(&cluster, &[0, 1, 2]);
-        assert!((0..3).all(|at| versions(&cluster, at) == ["0.6", "0.6"]));
+        assert!((0..3).all(|at| versions(&cluster, at) == ["0.7", "0.7"]));
         cluster.wait_equal();
     }
 }
@@ -312,7 +289,7 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
 fn each_release_admits_an_empty_member_of_the_other_and_they_found_a_cluster_together() {
     let mut cluster =
         Cluster::start_three(&previous_release(), "http", |_| vec![AUTO_MEMBERSHIP.into()]);
-    wait_for_version(&cluster, "0.6");
+    wait_for_version(&cluster, "0.7");
     write_large_values(&cluster, 0);
     let wipe = |cluster: &mut Cluster, at: usize| {
         cluster.members[at].process.kill();
@@ -334,7 +311,7 @@ fn each_release_admits_an_empty_member_of_the_other_and_they_found_a_cluster_tog
     (0..3).for_each(|at| cluster.restart(at));
     cluster.init(&[]).expect("the cluster is created");
     (0..3).for_each(|at| cluster.wait_ready(at));
-    wait_for_version(&cluster, "0.6");
+    wait_for_version(&cluster, "0.7");
     write_large_values(&cluster, 0);
     cluster.wait_equal();
 }
@@ -342,6 +319,5 @@ fn each_release_admits_an_empty_member_of_the_other_and_they_found_a_cluster_tog
 #[test]
 #[ignore = "it needs another build"]
 fn older_data_is_read_once_it_has_passed_through_the_previous_release() {
-    old_data::check_older_backup_through(&previous_release());
     old_data::check_older_directory_through(&previous_release());
 }

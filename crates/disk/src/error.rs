@@ -61,13 +61,6 @@ pub enum Error {
         oldest = Release::OLDEST
     )]
     OlderRelease { path: PathBuf, what: String },
-    #[error(
-        "{path} belongs to a standby that still follows its source, which this release cannot \
-         continue. Nothing was changed. Start the previous release again, run `coredctl follow \
-         take-over`, and then upgrade. Or delete the data of all members, and start a new migration. \
-         For disaster recovery, use `coredctl archive` instead. See docs/operations/upgrades.md"
-    )]
-    OlderStandby { path: PathBuf },
     #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
     NewerFormat { path: PathBuf, found: u32, supported: u32 },
     #[error("{what}.{advice}", advice = DOWNGRADE_ADVICE)]
@@ -132,10 +125,9 @@ impl Error {
             | Error::Interrupted { .. }
             | Error::EarlierLogs { .. }
             | Error::Etcd { .. } => 15,
-            Error::NewerFormat { .. }
-            | Error::NewerRecord { .. }
-            | Error::OlderRelease { .. }
-            | Error::OlderStandby { .. } => 16,
+            Error::NewerFormat { .. } | Error::NewerRecord { .. } | Error::OlderRelease { .. } => {
+                16
+            }
             Error::Lanes { .. } => 17,
             Error::LogMissing { .. } => 18,
             Error::Log { source, .. } | Error::Rewrite { source } => match source {

@@ -43,7 +43,7 @@ const LOADGEN: Need = Need {
 };
 const PREVIOUS_RELEASE: Need = Need {
     name: "previous-release",
-    steps: &["release_from_git 0.6.0 a1da497084de90580afcace2f6e87b98bc31e82f"],
+    steps: &["release_from_git 0.7.0 bdb2baddd647aa0fde436ae8c29f073830498065"],
 };
 const STORAGE_TESTS: Need =
     Need { name: "storage-tests-build", steps: &["tests/kubernetes/storage/run.sh"] };
@@ -181,11 +181,11 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrade",
-        about: "a rolling upgrade from 0.6.0, a downgrade, and checkpoints copied between both",
+        about: "a rolling upgrade from 0.7.0, a downgrade, and checkpoints copied between both",
         mode: Mode::Foreground,
         needs: &[DEBUG, PREVIOUS_RELEASE],
         steps: &[
-            "CORED_PREVIOUS=$CACHED/release-0.6.0/cored tests --test integration upgrade:: -- --ignored --nocapture",
+            "CORED_PREVIOUS=$CACHED/release-0.7.0/cored tests --test integration upgrade:: -- --ignored --nocapture",
         ],
     },
     Suite {
@@ -352,7 +352,7 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Alone,
         needs: &[ROOT, IP, RELEASE, PREVIOUS_RELEASE, API_SERVER, HELM, NODE, S3],
         steps: &["for tool in kubernetes helm node s3; do PATH=$CACHED/$tool/bin:$PATH; done
-            export PREVIOUS=$CACHED/release-0.6.0
+            export PREVIOUS=$CACHED/release-0.7.0
             DEBIAN=$CACHED/containers tests/kubelet/node.sh target/release tests/kubelet/chart.py"],
     },
     Suite {

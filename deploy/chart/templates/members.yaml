@@ -67,7 +67,6 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             {{- include "cored.tlsVariables" . | nindent 12 }}
             - { name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://localhost:2379" }
-            # Not a flag, which an image of 0.6 would reject.
             - { name: CORED_DISK_IOPS, value: "{{ int .Values.storage.iops }}" }
           envFrom:
             - configMapRef: { name: {{ $name }}-flags }

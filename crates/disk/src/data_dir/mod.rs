@@ -269,9 +269,6 @@ pub(crate) fn check_release(config: &Config) -> Result<(), Error> {
     if let Some(number) = numbers.map_err(Error::directory(&directory))?.last() {
         let file = checkpoints::manifest_file(&directory, *number);
         match checkpoints::read_manifest(&OsFileSystem, &file) {
-            Ok(manifest) if logs::is_standby(&manifest.control, &identity, &config.wal_dir)? => {
-                return Err(Error::OlderStandby { path });
-            }
             Ok(manifest) => version = last_version(&manifest.control),
             Err(too_old @ Error::OlderRelease { .. }) => return Err(too_old),
             // Startup reports a corrupt manifest, with advice.

@@ -32,8 +32,6 @@ use cored_config::Config;
 use cored_engine::checkpoint_format::last_version;
 use cored_engine::lane::LogRecord;
 use cored_store::format_version::ClusterVersion;
-use cored_store::redo::{Control, Reader, Record, RecordRef};
-use cored_store::standby::StandbyChange;
 use cored_wal::Options;
 use cored_wal::disk::direct::IoBackend;
 
@@ -100,51 +98,18 @@ pub(crate) fn cluster_version(
     identity: &Identity,
     path: &Path,
 ) -> Result<Option<ClusterVersion>, Error> {
-    let mut last = None;
-    visit_controls(identity, path, |records| last = last_version(records).or(last))?;
-    Ok(last)
-}
-
-/// Whether the cluster is a standby, by the `control` records of its checkpoint and the logs in `path`.
-/// Modifies nothing.
-pub(crate) fn is_standby(control: &[u8], identity: &Identity, path: &Path) -> Result<bool, Error> {
-    let mut is_standby = standby_changes(control).any(|it| it == StandbyChange::Start);
-    if is_standby {
-        visit_controls(identity, path, |records| {
-            // A record after that of a takeover shows that a new leader has discarded it.
-            if let Some(last) = standby_changes(records).last() {
-                is_standby = last != StandbyChange::Promote;
-            }
-        })?;
-    }
-    Ok(is_standby)
-}
-
-/// The changes to a standby's state in these redo records.
-fn standby_changes(records: &[u8]) -> impl Iterator<Item = StandbyChange> {
-    let mut reader = Reader::new(records);
-    std::iter::from_fn(move || reader.record().ok()?).filter_map(|record| match record {
-        RecordRef::Other(Record::Control { control: Control::Standby(change), .. }) => Some(change),
-        _ => None,
-    })
-}
-
-/// Calls `visit` with the redo records of each entry in the log that has the control records.
-fn visit_controls(
-    identity: &Identity,
-    path: &Path,
-    mut visit: impl FnMut(&[u8]),
-) -> Result<(), Error> {
-    // The first log has lane 0.
-    let Some(log) = identity.logs.clone().next() else { return Ok(()) };
+    // The first log has lane 0, and thus the control records.
+    let Some(log) = identity.logs.clone().next() else { return Ok(None) };
     let directory = WalDirectory::open(path, IoBackend::Threads)?;
     startup::check_generation(&directory, identity)?;
+    let mut last = None;
     let read = directory.verify(log, identity.owner(), |record| {
         if let Ok(record) = LogRecord::decode(record.kind, record.payload) {
-            visit(&record.body);
+            last = last_version(&record.body).or(last);
         }
     });
-    read.map(drop).map_err(|source| Error::Log { log, source })
+    read.map_err(|source| Error::Log { log, source })?;
+    Ok(last)
 }
 
 /// A random value that is mixed into the checksums of new segments, so that a client cannot write a

@@ -8,10 +8,8 @@ use cored_engine::EngineSettings;
 use cored_engine::lane::{Cut, LogRecord, LogRecordKind};
 use cored_engine::order::Order;
 use cored_engine::replay::CheckpointState;
-use cored_store::format_version::Release;
 use cored_store::limits::Limits;
-use cored_store::redo::{Configuration, encode_control};
-use cored_store::standby::Progress;
+use cored_store::redo::Configuration;
 use cored_store::types::{LaneId, Position};
 use cored_wal::disk::direct::DirectDisk;
 
@@ -182,23 +180,4 @@ fn new_logs_take_little_space_with_many_cores() {
         let bytes: u64 = files.map(|file| file.metadata().expect("a file").len()).sum();
         assert!(bytes <= mib_max << 20, "{bytes} bytes with {cores} cores");
     }
-}
-
-#[test]
-fn the_source_record_of_0_6_outlives_a_takeover_and_marks_no_standby() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let config = config(directory.path(), "1");
-    let data_dir = DataDirectory::open_founding(&config).expect("created");
-    let is_standby = |changes: &[StandbyChange]| {
-        let mut records = Vec::new();
-        for control in changes.iter().cloned().map(Control::Standby) {
-            encode_control(&mut records, Position::START, &control, Release::OLDEST);
-        }
-        is_standby(&records, data_dir.identity(), &config.wal_dir).expect("readable")
-    };
-    let progress = Progress::TakingOver;
-    let report =
-        StandbyChange::Report { cluster_id: 1, caught_up_ms: 1, progress, members: vec![] };
-    assert!(is_standby(&[StandbyChange::Start, report.clone()]));
-    assert!(!is_standby(&[report]));
 }

@@ -102,10 +102,9 @@ pub enum ManifestError {
     #[error("format {found} is newer than this release supports (up to {latest})", latest = Manifest::VERSION)]
     Newer { found: u32 },
     #[error(
-        "format {found} is older than this release supports. Restore it with coredctl {oldest} if it \
-         is a backup, start cored {oldest} on the data, and run `coredctl defrag`. This release reads \
-         that member's checkpoints and backups",
-        oldest = Release::OLDEST
+        "format {found} is older than this release supports. Restore it with coredctl 0.6 if it is a \
+         backup, start cored 0.6 on the data, and run `coredctl defrag`. Then upgrade one release at \
+         a time. See docs/operations/upgrades.md"
     )]
     Older { found: u32 },
     /// The checksum or the length is wrong.

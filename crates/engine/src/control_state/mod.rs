@@ -174,7 +174,6 @@ impl ControlState {
         if self.version != ClusterVersion::default() {
             controls.push(Control::Version(self.version));
         }
-        // The roster must follow the cluster version, because 0.6 ignores it until then.
         if !self.roster.is_empty() {
             controls.push(Control::Roster(self.roster.clone()));
         }

@@ -4,10 +4,10 @@
 //!
 //! ```text
 //! state          condition                                 next state
-//! 0.6            all members are up and support 0.7     ─▶ 0.7
-//! 0.7            an operator downgrades to 0.6          ─▶ 0.6 begun
-//! 0.6 begun      in effect on all cores of the leader   ─▶ 0.6 written
-//! 0.6 written    all members run release 0.6            ─▶ 0.6
+//! 0.7            all members are up and support 0.8     ─▶ 0.8
+//! 0.8            an operator downgrades to 0.7          ─▶ 0.7 begun
+//! 0.7 begun      in effect on all cores of the leader   ─▶ 0.7 written
+//! 0.7 written    all members run release 0.7            ─▶ 0.7
 //! ```
 //!
 //! During a downgrade, each member also writes a [`checkpoint`](crate::engine::checkpoint) without
@@ -72,7 +72,8 @@ impl VersionChanges {
     ) {
         let current = self.logged.unwrap_or(core.control.version);
         let next = match to {
-            // The API has rejected this. The previous release cannot read a standby's records.
+            // The API has rejected this. The previous release does not open a standby's directory
+            // that this release has created.
             Some(_) if core.control.standby.is_active => {
                 return core.reply_state(origin, Err(Error::Timeout));
             }

@@ -127,7 +127,7 @@ impl MemberChanges {
                 core.respond(origin, Err(error.into()), fx);
                 continue;
             }
-            // Members of 0.6 ignore a roster until the cluster has a version.
+            // The API has rejected this. A roster is pursued only once the cluster has a version.
             if matches!(change, MemberChange::Apply(_)) && !core.release().is_supported() {
                 core.respond(origin, Err(Error::Timeout), fx);
                 continue;
