@@ -38,6 +38,7 @@ use crate::engine::message::operations::ClaimResult;
 use crate::engine::message::reads::{LeasedSearch, ShardsReply};
 use crate::engine::moves::director::RangeMoves;
 use crate::engine::reads::all_shards::{OperationProgress, ShardsOperation, ShardsOperations};
+use crate::engine::reads::searches::{LeaseSearches, SearchOutcome, SearchRequest};
 use crate::engine::reports::LeaderEvents;
 use crate::engine::transfer::director::LeaderTransfer;
 use crate::engine::transfer::priority::Priorities;
@@ -60,6 +61,7 @@ pub(super) struct Leadership {
     pub(super) proposed: ProposedState,
     pub(super) frontier: FrontierSender,
     pub(super) rounds: ConfirmationRounds,
+    pub(super) searches: LeaseSearches,
     pub(super) transfer: LeaderTransfer,
     pub(super) spaces: SpaceReports,
     pub(super) version: VersionChanges,
@@ -176,9 +178,10 @@ impl Coordinator {
         }
         let records = &mut self.leading.records;
         let hash = ShardsOperations::hash;
-        let search = |leases, forbidden, renews| {
-            let search = Arc::new(LeasedSearch { leases, forbidden });
-            Some(ShardsOperation::Search { search, origin, renews })
+        let search = |leases, forbidden, renews| SearchRequest {
+            search: Arc::new(LeasedSearch { leases, forbidden }),
+            origin,
+            renews,
         };
         let operation = match command {
             Command::Compact { revision, physical } => {
@@ -222,8 +225,12 @@ impl Coordinator {
             Command::LeaseTimeToLive { id, keys } => {
                 self.leases.time_to_live(core, origin, id, keys)
             }
-            Command::CheckLeaseKeys { leases, forbidden } => search(leases, forbidden, false),
-            Command::CheckedKeepAlive { ids, forbidden } => search(Some(ids), forbidden, true),
+            Command::CheckLeaseKeys { leases, forbidden } => {
+                return self.begin_search(core, search(leases, forbidden, false), fx);
+            }
+            Command::CheckedKeepAlive { ids, forbidden } => {
+                return self.begin_search(core, search(Some(ids), forbidden, true), fx);
+            }
             Command::HashKv { revision } => hash(core, origin, revision, Digest::hash_kv()),
             Command::HashContent { revision } => hash(core, origin, revision, Digest::content()),
             Command::Import(import) => Some(ShardsOperation::Import { import, origin }),
@@ -232,6 +239,41 @@ impl Coordinator {
         };
         if let Some(operation) = operation {
             self.begin_operation(core, operation, fx);
+        }
+    }
+
+    /// Starts a search of leases, or queues it until the keys of a moved range have arrived.
+    fn begin_search(&mut self, core: &mut Core, request: SearchRequest, fx: &mut Effects) {
+        if self.moves.awaits_keys() {
+            probe("a search of leases waits for a hand-over");
+            return self.leading.searches.waiting.push(request);
+        }
+        self.leading.searches.begin(core, request, fx);
+    }
+
+    /// Called when a core replies to the search `op`. After the last reply, responds to the client
+    /// or renews its leases.
+    pub(super) fn on_search_reply(
+        &mut self,
+        core: &mut Core,
+        op: u64,
+        has_found: bool,
+        fx: &mut Effects,
+    ) {
+        let Some((request, outcome)) = self.leading.searches.receive(core, op, has_found) else {
+            return;
+        };
+        let origin = request.origin;
+        match outcome {
+            SearchOutcome::Overtaken => self.begin_search(core, request, fx),
+            SearchOutcome::Forbidden => {
+                core.reply_state(origin, Err(request.search.forbidden.why.into()));
+            }
+            SearchOutcome::Permitted if request.renews => {
+                let ids = request.search.leases.clone().expect("a renewal names its leases");
+                self.command(core, origin, Command::LeaseKeepAlive { ids }, fx);
+            }
+            SearchOutcome::Permitted => core.reply_state(origin, Ok(ReplyBody::Done)),
         }
     }
 
@@ -295,9 +337,6 @@ impl Coordinator {
         if progress == OperationProgress::Ended {
             debug_assert!(self.operations.running > 0, "an operation ended that never began");
             self.operations.running -= 1;
-            if let Some((origin, ids)) = self.operations.checked_renewal.take() {
-                self.command(core, origin, Command::LeaseKeepAlive { ids }, fx);
-            }
             self.begin_waiting_move(core, fx);
             self.begin_waiting_operations(core, fx);
         }
@@ -419,11 +458,14 @@ impl Coordinator {
         }
     }
 
-    /// Finishes a range move and starts the operations that were waiting for it.
+    /// Finishes a range move and starts the searches and operations that were waiting for it.
     pub(super) fn move_ended(&mut self, core: &mut Core, has_layers: bool, fx: &mut Effects) {
         self.moves.arrived(core, fx);
         if has_layers {
             self.checkpoint.layers_moved();
+        }
+        for request in std::mem::take(&mut self.leading.searches.waiting) {
+            self.begin_search(core, request, fx);
         }
         self.begin_waiting_operations(core, fx);
     }

@@ -179,6 +179,11 @@ fn on_reads(engine: &mut Engine, from: CoreId, message: reads::Message, fx: &mut
         Message::All { op, found: ShardsReply::Stats(stats) } => {
             engine.reads.receive_stats(core, op, stats, fx);
         }
+        Message::All { op, found: ShardsReply::Found(has_found) } => {
+            engine.coordinate(|coordinator, core| {
+                coordinator.on_search_reply(core, op, has_found, fx)
+            });
+        }
         Message::All { op, found } => {
             engine.coordinate(|coordinator, core| {
                 coordinator.on_query_reply(core, from, op, found, fx)

@@ -69,6 +69,11 @@ impl RangeMoves {
         self.current.as_ref().is_some_and(|current| current.op.is_some()) || self.applied.is_some()
     }
 
+    /// Whether a move has taken effect, and its keys have not reached their new owner yet.
+    pub fn awaits_keys(&self) -> bool {
+        self.applied.is_some()
+    }
+
     /// Whether keys are in transit between two shards.
     pub fn is_handing_over(&self) -> bool {
         self.is_handing_over

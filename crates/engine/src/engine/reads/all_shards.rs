@@ -1,5 +1,5 @@
 //! Operations over all shards, run by the coordinator. This file implements those that only read:
-//! listing or searching a lease's keys, and computing the *digest*, the hash that `HashKV` returns.
+//! listing a lease's keys, and computing the *digest*, the hash that `HashKV` returns.
 //! Here, a *record* is a version encoded for that hash, not a log record.
 //!
 //! While a range is moving, some of its keys are in no shard, so these operations wait for the move
@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_store::mvcc::{Digest, VersionId};
@@ -16,7 +15,7 @@ use cored_store::probe::{probe, probe_if};
 use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, LeaseId, Revision};
 
-use crate::engine::message::reads::{DigestBasis, LeasedSearch, Message, ShardsQuery, ShardsReply};
+use crate::engine::message::reads::{DigestBasis, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, HashReply, Import, Reply, ReplyBody, TimeToLiveReply};
 
@@ -32,9 +31,6 @@ pub enum ShardsOperation {
     Import { import: Box<Import>, origin: Origin },
     /// Return a lease's remaining TTL and its keys.
     KeysOf { lease: LeaseId, granted_s: i64, ttl_s: i64, origin: Origin },
-    /// Check whether any of the leases has a key that the caller may not access. If none has, and
-    /// `renews` is set, they are then renewed.
-    Search { search: Arc<LeasedSearch>, origin: Origin, renews: bool },
     /// Compute a digest.
     Hash(DigestRequest),
 }
@@ -62,8 +58,6 @@ pub struct ShardsOperations {
     pub running: usize,
     /// Operations waiting for a move, or for others of their kind, to finish.
     pub waiting: VecDeque<ShardsOperation>,
-    /// Set when a search has ended whose leases the coordinator must now renew.
-    pub checked_renewal: Option<(Origin, Vec<LeaseId>)>,
     /// The running read-only operations, by operation ID.
     reads: BTreeMap<u64, ShardsRead>,
 }
@@ -77,8 +71,6 @@ struct ShardsRead {
     /// The number of queried cores that have not replied yet.
     missing: u16,
     keys: Vec<Bytes>,
-    /// Whether a search has found a forbidden key.
-    found: bool,
     /// The records that are not hashed yet, because another core may still send earlier ones.
     records: Vec<(VersionId, Bytes)>,
     /// The [`digest_basis`] when the read started.
@@ -182,7 +174,6 @@ impl ShardsOperations {
         let watermark = core.revision();
         let query = match &operation {
             ShardsOperation::KeysOf { lease, .. } => ShardsQuery::KeysOf(*lease, watermark),
-            ShardsOperation::Search { search, .. } => ShardsQuery::Search(Arc::clone(search)),
             ShardsOperation::Hash(request) => return self.begin_digest(core, *request, fx),
             ShardsOperation::EndLeases | ShardsOperation::Import { .. } => {
                 unreachable!("not a read-only operation")
@@ -232,7 +223,6 @@ impl ShardsOperations {
             at,
             missing: core.core_count,
             keys: Vec::new(),
-            found: false,
             records: Vec::new(),
             began: digest_basis(core),
             reached: vec![(Revision::ZERO, 0); usize::from(core.core_count)],
@@ -258,7 +248,6 @@ impl ShardsOperations {
         match found {
             ShardsReply::Keys(mut keys) => read.keys.append(&mut keys),
             ShardsReply::TooManyKeys => read.is_too_large = true,
-            ShardsReply::Found(found) => read.found |= found,
             ShardsReply::Records { mut records, next, live } => {
                 read.records.append(&mut records);
                 read.live |= live;
@@ -268,6 +257,7 @@ impl ShardsOperations {
             // The sender has applied a compaction or a move. This core has applied it too by now,
             // so `continue_digest` notices the change and restarts the digest.
             ShardsReply::Overtaken => {}
+            ShardsReply::Found(_) => unreachable!("`LeaseSearches` handles them"),
             ShardsReply::Stats(_) => unreachable!("`ShardedReads` handles them"),
         }
         if read.missing > 0 {
@@ -362,17 +352,6 @@ impl ShardsOperations {
                 let body =
                     ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, granted_s, keys: read.keys });
                 core.respond(origin, Ok(Reply { revision: read.at, body }), fx);
-            }
-            ShardsOperation::Search { search, origin, renews: true } if !read.found => {
-                // Stepping down has failed the request.
-                if core.is_leading() {
-                    self.checked_renewal = search.leases.clone().map(|ids| (origin, ids));
-                }
-            }
-            ShardsOperation::Search { search, origin, .. } => {
-                let rejection = search.forbidden.why;
-                let reply = if read.found { Err(rejection.into()) } else { Ok(ReplyBody::Done) };
-                core.reply_state(origin, reply);
             }
             ShardsOperation::Hash(_)
             | ShardsOperation::EndLeases

@@ -14,6 +14,7 @@
 //! sharded      reads a watcher's history, registers watchers, and collects the status
 //! merging      merges the shards' replies for `ranges` and `sharded`
 //! all_shards   on core 0: sends queries to all shards
+//! searches     on core 0: checks the permissions for the keys of leases
 //! queries      on every core: serves those queries
 //! ```
 
@@ -22,4 +23,5 @@ mod counts;
 pub mod merging;
 pub mod queries;
 pub mod ranges;
+pub mod searches;
 pub mod sharded;

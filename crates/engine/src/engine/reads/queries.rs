@@ -1,4 +1,4 @@
-//! Serves the coordinator's queries (see `all_shards`) on this core's shards. A query lists or
+//! Serves the coordinator's queries (see `all_shards` and `searches`) on this core's shards. A query lists or
 //! searches the keys of leases, or asks for the next *records* of a *digest* (`HashKV`). A record
 //! is a version encoded for hashing. A digest reads them in batches over many turns. It keeps a
 //! *walk* for each shard, which is a cursor over that shard's versions. A search can take many turns
@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use cored_store::auth::ForbiddenKeys;
 use cored_store::lease::Search;
 use cored_store::mvcc::{HashWalk, VersionId};
 use cored_store::types::{CoreId, LeaseId, Revision};
@@ -28,14 +29,27 @@ pub struct ShardsQueries {
     digests: BTreeMap<u64, DigestProgress>,
     /// The progress of each paused search, by the coordinator's operation ID.
     searches: BTreeMap<u64, SearchProgress>,
-    /// Queued queries in arrival order.
-    waiting: VecDeque<QueuedQuery>,
+    /// The queries that continue in a later turn, in one queue for each [caller](QueuedQuery::caller).
+    /// The queues take turns, so that a renewal does not wait for another user's backlog of searches.
+    /// No queue is empty.
+    waiting: VecDeque<VecDeque<QueuedQuery>>,
 }
 
 struct QueuedQuery {
     from: CoreId,
     op: u64,
     query: ShardsQuery,
+}
+
+impl QueuedQuery {
+    /// The engine does not know who has sent a request, but a search carries the keys that its user
+    /// may not access. Those tell users with different permissions apart. `None` for a digest.
+    fn caller(&self) -> Option<&ForbiddenKeys> {
+        match &self.query {
+            ShardsQuery::Search(search) => Some(&search.forbidden),
+            _ => None,
+        }
+    }
 }
 
 struct DigestProgress {
@@ -48,7 +62,7 @@ struct DigestProgress {
 
 #[derive(Default)]
 struct SearchProgress {
-    /// An index into `Core::lanes`. No range moves during a search.
+    /// An index into `Core::lanes`. The coordinator repeats a search if a range has moved during it.
     lane_index: usize,
     in_shard: Search,
 }
@@ -71,8 +85,7 @@ impl ShardsQueries {
         fx: &mut Effects,
     ) {
         if let ShardsQuery::Records { .. } = query {
-            self.waiting.push_back(QueuedQuery { from, op, query });
-            core.want_turn();
+            self.queue(core, QueuedQuery { from, op, query });
         } else {
             self.reply(core, from, op, query, fx);
         }
@@ -81,10 +94,21 @@ impl ShardsQueries {
     /// Serves one queued query. Only one per turn, because clients may request many digests of large
     /// stores.
     pub fn process_next(&mut self, core: &mut Core, fx: &mut Effects) {
-        if let Some(QueuedQuery { from, op, query }) = self.waiting.pop_front() {
-            self.reply(core, from, op, query, fx);
-            core.want_turn_if(!self.waiting.is_empty());
+        let Some(mut queue) = self.waiting.pop_front() else { return };
+        let QueuedQuery { from, op, query } = queue.pop_front().expect("no queue is empty");
+        if !queue.is_empty() {
+            self.waiting.push_back(queue);
         }
+        self.reply(core, from, op, query, fx);
+        core.want_turn_if(!self.waiting.is_empty());
+    }
+
+    fn queue(&mut self, core: &mut Core, query: QueuedQuery) {
+        match self.waiting.iter_mut().find(|queue| queue[0].caller() == query.caller()) {
+            Some(queue) => queue.push_back(query),
+            None => self.waiting.push_back(VecDeque::from([query])),
+        }
+        core.want_turn();
     }
 
     pub fn checkpoint_changed(&mut self) {
@@ -114,8 +138,7 @@ impl ShardsQueries {
             ShardsQuery::Search(search) => {
                 let Some(found) = self.search(core, op, &search) else {
                     let query = ShardsQuery::Search(search);
-                    self.waiting.push_back(QueuedQuery { from, op, query });
-                    return core.want_turn();
+                    return self.queue(core, QueuedQuery { from, op, query });
                 };
                 ShardsReply::Found(found)
             }
