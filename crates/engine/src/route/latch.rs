@@ -148,6 +148,12 @@ impl<W> Latches<W> {
         self.index.blocker(claim, None, ClaimKind::Later, u64::MAX).is_some()
     }
 
+    /// Whether operation `id` has a claim that is not granted yet.
+    pub fn is_waiting(&self, id: ClaimId) -> bool {
+        let mut numbers = self.operations.get(&id).into_iter().flatten();
+        numbers.any(|number| self.claims[number].waiter.is_some())
+    }
+
     /// Queues a single-shard write that may not run yet.
     pub fn wait(&mut self, claim: Claim, waiter: W) {
         self.add(ClaimEntry {

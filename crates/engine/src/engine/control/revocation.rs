@@ -248,6 +248,7 @@ impl LeaseRevocations {
             ClaimResult::Latches => {}
             ClaimResult::Keys(keys) => operation.add_keys(keys),
             ClaimResult::WrongOwner => unreachable!("no range moves during a revocation"),
+            ClaimResult::Withdrawn => unreachable!("a revocation withdraws no claim"),
             ClaimResult::Reads(_) | ClaimResult::Corrupt => {
                 unreachable!("only transactions read rows")
             }

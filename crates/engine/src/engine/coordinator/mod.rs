@@ -393,7 +393,7 @@ impl Coordinator {
             || self.imports.is_operation(op)
     }
 
-    /// Called when a shard has granted a claim of a range move or a lease revocation.
+    /// Called when a shard replies to a claim of a range move or a lease revocation.
     pub(super) fn claimed(
         &mut self,
         core: &mut Core,
@@ -401,10 +401,13 @@ impl Coordinator {
         result: ClaimResult,
         fx: &mut Effects,
     ) {
-        if self.moves.is_operation(op) {
-            self.moves.claimed(core);
-        } else {
+        if !self.moves.is_operation(op) {
             self.leases.ends.claimed(core, result, fx);
+        } else if let ClaimResult::Withdrawn = result {
+            self.moves.withdrawn(core, op, fx);
+            self.begin_waiting_operations(core, fx);
+        } else {
+            self.moves.claimed(core, fx);
         }
     }
 

@@ -111,7 +111,11 @@ fn on_operations(engine: &mut Engine, message: operations::Message, fx: &mut Eff
     use operations::Message;
     let core = &mut engine.core;
     match message {
-        Message::CrossShard { .. } | Message::Claim { .. } | Message::Claimed { .. } => {
+        // `Withdraw` takes the same queue as the claim, so that it cannot overtake it.
+        Message::CrossShard { .. }
+        | Message::Claim { .. }
+        | Message::Withdraw { .. }
+        | Message::Claimed { .. } => {
             engine.submit(Work::Operation(message), fx);
         }
         // `Apply` bypasses the work queue, because the watermark cannot pass the records until they
@@ -150,6 +154,7 @@ fn on_operation_step(engine: &mut Engine, message: operations::Message, fx: &mut
         Message::Claim { op, lane, claim, kind, want } => {
             core.claim(op, lane, claim, kind, want, fx);
         }
+        Message::Withdraw { op, lane } => core.withdraw(op, lane, fx),
         Message::Claimed { op, result } => match &mut engine.coordinator {
             Some(coordinator) if coordinator.owns_operation(op) => {
                 coordinator.claimed(core, op, result, fx)

@@ -27,6 +27,9 @@ pub enum Message {
         kind: ClaimKind,
         want: Want,
     },
+    /// Gives up the only claim of `op` if it is still waiting. The claim's reply is then
+    /// [`ClaimResult::Withdrawn`]. A claim that is already granted stays granted.
+    Withdraw { op: ClaimId, lane: LaneId },
     /// The reply to [`Message::Claim`].
     Claimed { op: ClaimId, result: ClaimResult },
     /// Applies logged records to the shard of `lane`.
@@ -83,6 +86,8 @@ pub enum ClaimResult {
     Corrupt,
     /// Another shard owns some of the keys. The operation must release its latches and restart.
     WrongOwner,
+    /// The claim was still waiting when [`Message::Withdraw`] arrived.
+    Withdrawn,
 }
 
 /// A logged record, or one shard's share of it.

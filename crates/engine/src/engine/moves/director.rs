@@ -1,6 +1,7 @@
 //! The coordinator's side of range moves: the leader decides what to move, and every member
 //! starts the hand-overs.
 
+use cored_store::probe::probe;
 use cored_store::redo::Control;
 use cored_store::types::{KeyRange, LaneId};
 
@@ -13,6 +14,11 @@ use crate::engine::turn::{Decision, Effects, LogEvent};
 use crate::route::balance::{Balancer, Move};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
+
+/// How long a move waits for its latch. New writes to the range queue behind the move, and so do lease
+/// revocations. A slow transaction would otherwise delay all of them, although they need none of its
+/// keys. The limit leaves time for the short transactions that are ahead of the move.
+const LATCH_WAIT_MS: u64 = 50;
 
 /// The range moves in progress.
 ///
@@ -37,6 +43,8 @@ struct PlannedMove {
     /// The ID under which the move latches its range. `None` while the move is only planned, and
     /// waits until no `ShardsOperation` (such as a digest or a lease revocation) is running.
     op: Option<ClaimId>,
+    /// When the move withdraws its claim. Set only while it waits for the latch.
+    gives_up_ms: Option<u64>,
 }
 
 impl RangeMoves {
@@ -120,7 +128,8 @@ impl RangeMoves {
         if to.0 >= core.lane_count {
             return false;
         }
-        self.current = Some(PlannedMove { range_move: RangeMove { range, from, to }, op: None });
+        let range_move = RangeMove { range, from, to };
+        self.current = Some(PlannedMove { range_move, op: None, gives_up_ms: None });
         true
     }
 
@@ -132,8 +141,8 @@ impl RangeMoves {
         }
         let op = ClaimId { core: core.id, number: core.new_operation() };
         planned.op = Some(op);
-        let RangeMove { range, from, to } = planned.range_move.clone();
-        fx.log_events.push(LogEvent::Decision(Decision::Move { range: range.clone(), from, to }));
+        planned.gives_up_ms = Some(core.now_ms() + LATCH_WAIT_MS);
+        let RangeMove { range, from, .. } = planned.range_move.clone();
         let claim = Claim { ranges: vec![range], ..Claim::default() };
         let claim = operations::Message::Claim {
             op,
@@ -145,13 +154,36 @@ impl RangeMoves {
         core.send(core.core_of(from), claim, fx);
     }
 
+    /// Withdraws the claim of a move that has waited too long for its latch. The shard decides whether
+    /// the move goes on, because it may have granted the claim already.
+    pub fn check_deadline(&mut self, core: &mut Core, fx: &mut Effects) {
+        if let Some(PlannedMove { range_move, op: Some(op), gives_up_ms }) = &mut self.current
+            && gives_up_ms.is_some_and(|at_ms| core.now_ms() >= at_ms)
+        {
+            *gives_up_ms = None;
+            let lane = range_move.from;
+            core.send(core.core_of(lane), operations::Message::Withdraw { op: *op, lane }, fx);
+        }
+    }
+
+    /// Forgets the move whose claim was withdrawn, and resumes the writes that have queued behind it.
+    /// The balancer decides anew after the next second's load.
+    pub fn withdrawn(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
+        probe("a move gives up");
+        let lane = self.current.take().expect("a running move").range_move.from;
+        self.is_due = false;
+        core.send(core.core_of(lane), operations::Message::Release { op, lane }, fx);
+    }
+
     /// Logs the move once the range is latched. The latch keeps new writes out, so all writes to
     /// the range have lower positions than the move. They are therefore committed by the time the
     /// move takes effect.
-    pub fn claimed(&self, core: &mut Core) {
-        let RangeMove { range, to, .. } =
-            &self.current.as_ref().expect("a running move").range_move;
-        let at = core.log_control(Control::Move { range: range.clone(), to: *to });
+    pub fn claimed(&mut self, core: &mut Core, fx: &mut Effects) {
+        let planned = self.current.as_mut().expect("a running move");
+        planned.gives_up_ms = None;
+        let RangeMove { range, from, to } = planned.range_move.clone();
+        fx.log_events.push(LogEvent::Decision(Decision::Move { range: range.clone(), from, to }));
+        let at = core.log_control(Control::Move { range, to });
         // Run a turn when W reaches the record, so that the hand-over starts.
         core.waiting.push(at, WaitAction::Turn);
     }

@@ -12,6 +12,9 @@
 //! leader's core 0   Release ─▶ old owner     the waiting writes go to the new owner
 //! ```
 //!
+//! A move is optional, so it waits only briefly for a transaction that holds some of its keys. It
+//! then sends `Withdraw`, and gives up.
+//!
 //! The *hand-over*, from `HandOver` to `Arrived`, needs no quorum, and continues even if the role
 //! changes. It copies nothing: the old owner seals what it has, and both owners read that. They then
 //! adopt the leased keys and the watchers in small steps, and a checkpoint replaces the versions.

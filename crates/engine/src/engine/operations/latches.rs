@@ -51,6 +51,14 @@ impl Core {
         }
     }
 
+    /// Removes the claim of operation `op` from the shard of `lane`, unless it is already granted.
+    pub fn withdraw(&mut self, op: ClaimId, lane: LaneId, fx: &mut Effects) {
+        if self.lane(lane).latches.is_waiting(op) {
+            self.lane(lane).latches.release(op);
+            self.send(op.core, Message::Claimed { op, result: ClaimResult::Withdrawn }, fx);
+        }
+    }
+
     /// Reads what a granted claim wants and sends it to the operation's core.
     pub fn grant(
         &mut self,

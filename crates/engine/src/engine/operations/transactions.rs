@@ -176,7 +176,7 @@ impl CrossShardTransactions {
                 return self.begin(core, origin, request, fx);
             }
             ClaimResult::Corrupt => return self.reject(core, op, Error::Corrupt, fx),
-            ClaimResult::Latches | ClaimResult::Keys(_) => {
+            ClaimResult::Latches | ClaimResult::Keys(_) | ClaimResult::Withdrawn => {
                 unreachable!("a transaction reads rows")
             }
         }
