@@ -37,14 +37,13 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a lease is unlatched before the watermark passes its revocation",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",
-        replace: "fx);
-        }
-        core.notify_coordinator_at(core.order.counter(),",
-        with: "fx);
-        } else {
-            return core.notify_coordinator_at(core.position(), Message::Revoked);
-        }
-        core.notify_coordinator_at(core.order.counter(),",
+        replace: "self.waiting.extend(batch.log(core, fx));
+                    core.notify_coordinator_at(core.order.counter(),",
+        with: "let revision = core.order.counter().revision;
+                    self.waiting.extend(batch.log(core, fx));
+                    let is_keyless = core.order.counter().revision == revision;
+                    let at = if is_keyless { core.position() } else { core.order.counter() };
+                    core.notify_coordinator_at(at,",
     },
     Mutant {
         name: "cuts are not held for a checkpoint",

@@ -156,8 +156,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a later claim of an operation waits behind other waiting claims",
         rule: "R9",
         file: "crates/engine/src/route/latch.rs",
-        replace: "ClaimKind::Later => None,",
-        with: "ClaimKind::Later => self.waiting.range(..number).next_back(),",
+        replace: "ClaimKind::Later | ClaimKind::Try => None,",
+        with: "ClaimKind::Later => self.waiting.range(..number).next_back(), ClaimKind::Try => None,",
     },
     Mutant {
         name: "a key is attached to a lease that is being revoked",
@@ -169,7 +169,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a half-revoked lease keeps its TTL",
         rule: "R9",
-        file: "crates/engine/src/engine/control/revocation.rs",
+        file: "crates/engine/src/engine/control/revocation_batch.rs",
         replace: "core.log_control(Control::Grant { lease: id, ttl_s: 0 });",
         with: "",
     },
@@ -177,8 +177,9 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a revocation does not latch the keys of its lease",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",
-        replace: "if let Round::Query = operation.round {",
-        with: "if false {",
+        replace: "self.finish_listing(core, &mut batch);
+                    batch.start_latching_keys(core);",
+        with: "batch.round = Round::Keys;",
     },
     Mutant {
         name: "a shard serves keys that are still being moved to it",
@@ -383,34 +384,26 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a lease's keys are listed before it is latched in all shards",
         rule: "R9",
-        file: "crates/engine/src/engine/control/revocation.rs",
-        replace: "&Want::Latches);
-        let mut claims = Claims::new(core, steps);
-        claims.claim_next(core, fx);
-        let limit = key_limit(core);
-        let round = Round::Leases;
-        self.operation = Some(RevokeOperation { claims, leases, listed: 0, limit, round });",
-        with: "&Want::KeysOf(leases.iter().map(|lease| lease.id).collect(), key_limit(core)));
-        let mut claims = Claims::new(core, steps);
-        claims.claim_next(core, fx);
-        let (listed, limit, round) = (leases.len(), key_limit(core), Round::Query);
-        self.operation = Some(RevokeOperation { claims, leases, listed, limit, round });",
+        file: "crates/engine/src/engine/control/revocation_batch.rs",
+        replace: "self.round = Round::Leases;
+        self.steps = ClaimStep::for_all(core, &claim, &Want::Latches);",
+        with: "self.round = Round::Query;
+        self.listed = self.leases.len();
+        self.steps = ClaimStep::for_all(core, &claim, &Want::KeysOf(self.ids(), self.limit));",
     },
     Mutant {
         name: "a lease is revoked before every shard has reported its keys",
         rule: "R9",
-        file: "crates/engine/src/engine/control/revocation.rs",
+        file: "crates/engine/src/engine/control/revocation_batch.rs",
         replace: "self.listed = self.listed.min(keys.len());",
         with: "self.listed = self.listed.max(keys.len());",
     },
     Mutant {
         name: "only the first lease of a revocation batch is latched",
         rule: "R9",
-        file: "crates/engine/src/engine/control/revocation.rs",
-        replace: "leases.iter().map(|lease| lease.id).collect();
-        let steps",
-        with: "leases.iter().map(|lease| lease.id).take(1).collect();
-        let steps",
+        file: "crates/engine/src/engine/control/revocation_batch.rs",
+        replace: "revokes: self.ids(),",
+        with: "revokes: self.ids::<Vec<_>>().into_iter().take(1).collect(),",
     },
     Mutant {
         name: "a revoked lease keeps its deadline",

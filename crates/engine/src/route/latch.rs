@@ -14,8 +14,8 @@
 //! none either. An operation that holds keys waits only for a key above all of them, and the holder
 //! of that key can only wait for a still higher key. Keys thus ascend along every chain of waiting
 //! operations, so there are no cycles. A revocation can hold a lease while it waits for a lease in
-//! another shard. Only one revocation runs at a time, so the holder there is a transaction, which
-//! waits only for keys.
+//! another shard. Only one revocation waits at a time, so the holder there is a transaction, which
+//! waits only for keys. The other revocations only *try* their claims, and never wait.
 //!
 //! Clients can cause any number of claims to wait, so nothing scans the queue: conflicts are found
 //! through an index, and a waiting claim is rechecked only when its blocker is released.
@@ -95,13 +95,15 @@ struct Claims {
     waiting: BTreeSet<u64>,
 }
 
-/// Whether a claim is the first one of its operation.
+/// What a claim waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClaimKind {
-    /// The operation holds nothing yet.
+    /// The operation holds nothing yet. It waits for held claims and for earlier waiting ones.
     First,
-    /// The operation holds latches, here or on other shards.
+    /// The operation holds latches, here or on other shards. It waits only for held claims.
     Later,
+    /// The claim must not wait. The caller checks [`Latches::held_part`] first.
+    Try,
 }
 
 impl<W> Default for Latches<W> {
@@ -132,6 +134,7 @@ impl<W> Latches<W> {
     ) -> Grant {
         let is_free =
             self.is_idle() || self.index.blocker(&claim, Some(id), kind, u64::MAX).is_none();
+        assert!(is_free || kind != ClaimKind::Try, "a claim waits that must not");
         let waiter = if is_free { None } else { Some(waiter()) };
         self.add(ClaimEntry { id: Some(id), claim, kind, waiter, blocks: Vec::new() });
         if is_free { Grant::Now } else { Grant::Later }
@@ -146,6 +149,20 @@ impl<W> Latches<W> {
     /// ignores waiting claims.
     pub fn is_held(&self, claim: &Claim) -> bool {
         self.index.blocker(claim, None, ClaimKind::Later, u64::MAX).is_some()
+    }
+
+    /// The ranges and the revoked leases of `claim` for which an operation other than `id` holds a
+    /// conflicting latch, or `None` if there are none.
+    pub fn held_part(&self, id: ClaimId, claim: &Claim) -> Option<Claim> {
+        let is_held =
+            |part: &Claim| self.index.blocker(part, Some(id), ClaimKind::Try, u64::MAX).is_some();
+        if !is_held(claim) {
+            return None;
+        }
+        let mut held = claim.clone();
+        held.ranges.retain(|it| is_held(&Claim { ranges: vec![it.clone()], ..Claim::default() }));
+        held.revokes.retain(|it| is_held(&Claim { revokes: vec![*it], ..Claim::default() }));
+        Some(held)
     }
 
     /// Whether operation `id` has a claim that is not granted yet.
@@ -305,7 +322,7 @@ impl Claims {
     fn blocker(&self, id: Option<ClaimId>, kind: ClaimKind, number: u64) -> Option<u64> {
         let earlier = match kind {
             ClaimKind::First => self.waiting.range(..number).next_back(),
-            ClaimKind::Later => None,
+            ClaimKind::Later | ClaimKind::Try => None,
         };
         if let Some(earlier) = earlier {
             return Some(*earlier);

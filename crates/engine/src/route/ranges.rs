@@ -71,6 +71,11 @@ impl RangeMap {
         }
     }
 
+    /// The keys of the slot that contains `key`.
+    pub fn slot_containing(&self, key: &[u8]) -> KeyRange {
+        self.slot(self.slot_of(key))
+    }
+
     /// Splits `range` at the map's boundaries. Returns the subranges in key order, each with its
     /// owner.
     pub fn split(&self, range: &KeyRange) -> Vec<(KeyRange, LaneId)> {
@@ -85,7 +90,7 @@ impl RangeMap {
     /// The first [subrange](RangeMap::split) of `range`, or `range` itself if it is empty. O(log
     /// ranges).
     pub fn first_subrange(&self, range: &KeyRange) -> KeyRange {
-        let slot = self.slot(self.slot_of(&range.start));
+        let slot = self.slot_containing(&range.start);
         slot.intersect(range).unwrap_or_else(|| range.clone())
     }
 

@@ -47,7 +47,6 @@ impl Leases {
     pub fn leave(&mut self) {
         self.granting.clear();
         self.uncounted.clear();
-        self.ends.clock = Clock::default();
         self.ends.leave();
     }
 
@@ -133,7 +132,7 @@ impl Leases {
         // As in etcd, a lease that cannot be renewed gets a TTL of 0.
         let mut ttls_s = vec![0; leases.len()];
         for (&lease, ttl_s) in leases.iter().zip(&mut ttls_s) {
-            if self.ends.is_ending(lease) {
+            if self.ends.has_ended(lease) {
                 continue;
             }
             let Some(renewed) = self.ends.clock.renew(lease, core.now_ms()) else { continue };

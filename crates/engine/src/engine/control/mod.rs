@@ -13,7 +13,8 @@
 //! records           tracks the records whose response waits until all cores have applied them
 //! proposed_state    changes alarms, users, limits, standby state and published member attributes
 //! leases            grants and renews leases
-//! revocation        revokes leases and deletes their keys (R9)
+//! revocation        decides which leases are revoked next
+//! revocation_batch  revokes a batch of leases and deletes their keys (R9)
 //! compaction        validates and logs compactions
 //! auto_compact      schedules automatic compactions
 //! gc                removes old versions after a compaction
@@ -34,4 +35,5 @@ pub mod leases;
 pub mod proposed_state;
 pub mod records;
 pub mod revocation;
+pub mod revocation_batch;
 mod tenants;

@@ -1,188 +1,120 @@
-//! Revokes leases and deletes their keys, on the coordinator (R9). Up to [`LEASES_MAX`] pending
-//! leases are revoked together, in one operation over all shards:
+//! Decides which leases are revoked next, on the coordinator (R9). Leases are queued when they expire
+//! or a client revokes them, and up to [`LEASES_MAX`] form a [batch](super::revocation_batch). One
+//! batch runs at a time.
+//!
+//! A transaction can hold a key of a lease for a long time. If the batch waited for that latch, one
+//! tenant could delay the expiry of everybody's locks. The *blocked* lease therefore steps aside, and
+//! the batch goes on without it:
 //!
 //! ```text
-//! round    action
-//! Leases   latch the leases in all shards, so that no more keys can be attached to them
-//! Query    ask all shards for the leases' keys. If there are too many keys, the last leases
-//!          wait for the next operation
-//! Keys     latch those keys, if any, and list them again, since some may have been deleted
-//! (end)    log the revocations, and hold all latches until W has passed those records
+//! waiting ─▶ a batch ─▶ revoked
+//!             │   ▲
+//!             ▼   │ on every tick
+//!            blocked ── the oldest ─▶ a batch of its own ─▶ revoked
+//!                                       │   ▲
+//!                                       ▼   │ once it has the latch
+//!                                      parked
 //! ```
 //!
-//! A *claim* is a request to one shard for latches or keys. A round issues its claims one by one.
+//! Retries alone could fail forever, because transactions that follow each other never leave the key
+//! unlatched. So the oldest blocked lease takes a place in the latch's queue. It is *parked* meanwhile,
+//! and neither other batches nor range moves wait for it.
 //!
-//! Leases are queued by `take_expired`, which runs every turn, or by `revoke`. No lease expires
-//! during a `CORRUPT` alarm or on a standby.
-//!
-//! An operation deletes each lease's keys in a separate revision. Revoking a lease without keys
-//! takes no revision. A revoking client needs write permission for all of the lease's keys. The
-//! permission is checked once the keys are listed.
-//!
-//! Only one operation runs at a time; leases queued meanwhile wait for the next. To keep turns
-//! short, a lease with very many keys takes several operations: each deletes a batch, and the last
-//! one removes the lease. The earlier operations also set the lease's TTL to 0, so that after a
-//! leader change the new leader completes the revocation as an expiry.
+//! No lease expires during a `CORRUPT` alarm, on a standby or during a leadership transfer. A revoking
+//! client needs write permission for all of the lease's keys, which is checked once they are listed.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
-use bytes::Bytes;
-use cored_store::auth::{self, ForbiddenKeys};
 use cored_store::lease;
 use cored_store::probe::{probe, probe_if};
-use cored_store::redo::{self, Change, Control, Record, Write};
 use cored_store::txn::TxnError;
-use cored_store::types::{KeyRange, LaneId, LeaseId};
+use cored_store::types::LeaseId;
 
+use super::revocation_batch::{Revocation, RevocationBatch, Revoker, Round};
+use crate::engine::core::{Core, replies::Intake};
 use crate::engine::message::control::Message;
-use crate::engine::message::operations::{ClaimResult, KeyLimit, RecordToApply, Want};
-use crate::engine::operations::claims::{ClaimStep, Claims};
-use crate::engine::operations::latches::first_keys;
-use crate::engine::{core::Core, message::Origin, turn::Effects};
-use crate::request::{Error, ReplyBody};
+use crate::engine::message::operations::ClaimResult;
+use crate::engine::reads::all_shards::OperationProgress;
+use crate::engine::turn::Effects;
+use crate::request::Error;
 use crate::route::{Claim, ClaimId};
 
 const LEASES_MAX: usize = 256;
-
-/// The memory that an operation takes for each key, apart from the copies of the key.
-const KEY_OVERHEAD_BYTES: usize = 256;
-
-/// A client that is revoking a lease.
-pub struct Revoker {
-    pub origin: Origin,
-    /// Keys that the client may not write. The revocation is rejected if the lease has any of them.
-    pub forbidden: Arc<ForbiddenKeys>,
-    /// Whether an earlier operation has already deleted some of the lease's keys. The revocation
-    /// then completes regardless of permissions.
-    pub has_begun: bool,
-}
 
 /// Lease expiry times, and the leases that are pending revocation because they expired or a client
 /// revoked them.
 ///
 /// Invariants:
-/// - At most one operation runs, and only while `is_under_way` is set.
-/// - A lease is queued once. Further clients that revoke it wait in `ending`.
+/// - A batch runs only while `is_under_way` is set.
+/// - A lease is in at most one of `waiting`, `blocked`, `parked` and `running`. Further clients that
+///   revoke it wait in `ending`.
 #[derive(Default)]
 pub struct LeaseRevocations {
     /// Expiry times of all leases. Maintained only on the leader.
     pub clock: lease::Clock,
-    /// All leases pending revocation, each with the clients that revoked it after it was queued.
-    ending: BTreeMap<LeaseId, Vec<Revoker>>,
-    /// The queue for the next operations. Each lease has its revoking client, or `None` if it
-    /// expired.
-    waiting: VecDeque<(LeaseId, Option<Revoker>)>,
-    /// Whether an operation has been requested and has not finished. The operation may still be
-    /// queued behind a range move.
+    /// All leases pending revocation.
+    ending: BTreeMap<LeaseId, EndingLease>,
+    /// The number of the latest [`Revocation`].
+    last_number: u64,
+    /// The queue for the next batches.
+    waiting: VecDeque<Revocation>,
+    /// The leases that have stepped aside, by number.
+    blocked: BTreeMap<u64, Revocation>,
+    /// The blocked leases from this number on are due for a retry.
+    retry_from: u64,
+    parked: Option<ParkedBatch>,
+    /// Whether a batch has been requested and has not finished. It may still be queued behind a
+    /// range move.
     is_under_way: bool,
-    operation: Option<RevokeOperation>,
+    running: Option<RevocationBatch>,
+    /// Whether the running batch is the oldest blocked lease alone. Any other batch is *shared*.
+    may_park: bool,
+    /// While both kinds of batches have work, they alternate.
+    is_oldest_next: bool,
     /// The number of leases that have expired since startup.
     pub expired: u64,
 }
 
-struct RevokeOperation {
-    claims: Claims,
-    leases: Vec<PendingRevocation>,
-    /// The shards have returned keys for the first `listed` leases. The rest wait for the next
-    /// operation.
-    listed: usize,
-    /// The limit on the listed keys. Fixed when the operation starts, so that all shards and rounds
-    /// truncate their lists alike.
-    limit: KeyLimit,
-    round: Round,
+#[derive(Default)]
+struct EndingLease {
+    /// The clients that have revoked the lease after it was queued.
+    later_revokers: Vec<Revoker>,
+    /// Whether the lease has expired, or its revocation is logged. Until then, a client's revocation
+    /// can still be rejected, and must not keep the lease's holder from renewing it.
+    is_final: bool,
 }
 
-struct PendingRevocation {
-    id: LeaseId,
-    revoker: Option<Revoker>,
-    keys: Vec<Bytes>,
-    /// Whether the lease may have more keys than `keys`, which later operations delete. Once set,
-    /// it stays set, because the `Keys` round lists only the keys that it has latched.
-    has_more: bool,
-}
-
-/// A round of the operation.
-///
-/// Keys are listed only once the leases are latched in all shards. The reason is that a cross-shard
-/// transaction that attaches keys to a lease latches the lease only in its first shard. Until this
-/// operation has the latch there too, the transaction can still attach keys in the other shards.
-#[derive(Clone, Copy)]
-enum Round {
-    /// Latch the leases in all shards.
-    Leases,
-    /// List the leases' keys in all shards, without latching anything.
-    Query,
-    /// Latch those keys and list them again, since some may have been deleted meanwhile.
-    Keys,
-}
-
-impl RevokeOperation {
-    /// Adds one shard's keys, one list per lease in the order of `leases`. A shard that reaches the
-    /// limit omits the last leases.
-    fn add_keys(&mut self, keys: Vec<Vec<Bytes>>) {
-        self.listed = self.listed.min(keys.len());
-        for (lease, mut keys) in self.leases.iter_mut().zip(keys) {
-            lease.keys.append(&mut keys);
-        }
-    }
-
-    /// Starts a round that lists the keys of all leases, discarding earlier results. Returns what
-    /// the round's claims request from the shards.
-    fn start_round(&mut self, round: Round) -> Want {
-        self.round = round;
-        self.listed = self.leases.len();
-        for lease in &mut self.leases {
-            lease.keys.clear();
-        }
-        Want::KeysOf(self.leases.iter().map(|lease| lease.id).collect(), self.limit)
-    }
-}
-
-impl PendingRevocation {
-    /// Sorts `keys`, and keeps only as many of the lowest as one operation may delete. Each shard
-    /// has truncated its own list by the same limit, so every key that a shard has omitted sorts
-    /// after the keys kept here.
-    fn keep_first_keys(&mut self, limit: KeyLimit) {
-        self.keys.sort_unstable();
-        if let Some(count) = first_keys(self.keys.iter().map(AsRef::as_ref), limit) {
-            self.keys.truncate(count);
-            self.has_more = true;
-        }
-    }
-
-    fn is_keyless(&self) -> bool {
-        self.keys.is_empty() && !self.has_more
-    }
+struct ParkedBatch {
+    batch: RevocationBatch,
+    /// Whether the shard has granted the claim for which the batch was parked.
+    is_granted: bool,
 }
 
 impl LeaseRevocations {
-    /// Whether a lease has expired or is being revoked.
-    pub fn is_ending(&self, lease: LeaseId) -> bool {
-        self.ending.contains_key(&lease)
+    /// Whether a lease can no longer be renewed, although it may still exist.
+    pub fn has_ended(&self, lease: LeaseId) -> bool {
+        self.ending.get(&lease).is_some_and(|ending| ending.is_final)
     }
 
     pub fn is_any_ending(&self) -> bool {
         !self.ending.is_empty()
     }
 
-    /// Whether no operation is running. Leases may still be queued.
+    /// Whether no batch holds latches. Leases may still be queued.
     pub fn is_idle(&self) -> bool {
-        self.operation.is_none()
+        self.running.is_none() && self.parked.is_none()
     }
 
-    /// Drops all pending revocations and their clients when the epoch ends.
+    /// Drops all expiry times, pending revocations and their clients when the epoch ends.
     pub fn leave(&mut self) {
-        self.ending.clear();
-        self.waiting.clear();
-        self.is_under_way = false;
-        self.operation = None;
+        *self = LeaseRevocations { expired: self.expired, ..LeaseRevocations::default() };
     }
 
-    fn add(&mut self, lease: LeaseId, revoker: Option<Revoker>) {
-        debug_assert!(!self.is_ending(lease), "a lease was queued for revocation twice");
-        self.ending.insert(lease, Vec::new());
-        self.waiting.push_back((lease, revoker));
+    fn add(&mut self, id: LeaseId, revoker: Option<Revoker>) {
+        let earlier = self.ending.insert(id, EndingLease::default());
+        assert!(earlier.is_none(), "a lease was queued for revocation twice");
+        self.last_number += 1;
+        self.waiting.push_back(Revocation { id, number: self.last_number, revoker });
     }
 
     /// Queues a client's revocation of `lease`.
@@ -192,158 +124,230 @@ impl LeaseRevocations {
             return core.reply_state(origin, Err(TxnError::LeaseNotFound.into()));
         }
         match self.ending.get_mut(&lease) {
-            Some(later) => later.push(by),
+            Some(ending) => ending.later_revokers.push(by),
             None => self.add(lease, Some(by)),
         }
     }
 
-    /// Queues the expired leases. Returns true if the caller must start a revocation operation:
-    /// leases are queued, no operation is under way, and deletions are not paused for lack of
-    /// memory.
+    /// Makes all blocked leases due for a retry, unless the previous retries are still going on.
+    pub fn tick(&mut self) {
+        if !self.has_retries() {
+            self.retry_from = 0;
+        }
+    }
+
+    /// Queues the expired leases. Returns true if the caller must start a batch: there is work, and
+    /// none is under way. At shutdown, and while deletions are paused for lack of memory, only the
+    /// parked batch continues, because writes wait for its latches.
     pub fn take_expired(&mut self, core: &Core) -> bool {
-        if !core.is_leading() || core.is_stopping() || self.is_under_way {
+        if !core.is_leading() || self.is_under_way {
             return false;
         }
-        if !core.control.suspends_lease_expiry() {
+        // A leadership transfer holds renewals back until the slowest request in flight has ended.
+        let accepts_renewals = !core.is_stopping() && core.replies.intake == Intake::Open;
+        if accepts_renewals && !core.control.suspends_lease_expiry() {
             let room = LEASES_MAX.saturating_sub(self.waiting.len());
             for lease in self.clock.expired(core.now_ms(), room) {
-                if !self.is_ending(lease) {
+                if !self.ending.contains_key(&lease) {
                     self.add(lease, None);
                     self.expired += 1;
                 }
+                self.make_final(lease);
             }
         }
-        self.is_under_way =
-            !self.waiting.is_empty() && !core.order.usage().memory.holds_deletions();
+        if self.has_shared_batch() || self.has_oldest() {
+            let is_paused = core.is_stopping() || core.order.usage().memory.holds_deletions();
+            self.is_under_way = !is_paused || self.parked.as_ref().is_some_and(|it| it.is_granted);
+        }
         self.is_under_way
     }
 
-    /// Starts the operation by latching the queued leases in all shards.
-    pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
-        debug_assert!(self.is_under_way, "a revocation began that was not requested");
-        debug_assert!(self.is_idle(), "a revocation began during another");
-        let count = self.waiting.len().min(LEASES_MAX);
-        let mut leases = Vec::with_capacity(count);
-        for (id, revoker) in self.waiting.drain(..count) {
-            leases.push(PendingRevocation { id, revoker, keys: Vec::new(), has_more: false });
+    fn make_final(&mut self, lease: LeaseId) {
+        self.ending.get_mut(&lease).expect("the lease is queued").is_final = true;
+    }
+
+    fn has_retries(&self) -> bool {
+        self.blocked.last_key_value().is_some_and(|(number, _)| *number >= self.retry_from)
+    }
+
+    fn has_shared_batch(&self) -> bool {
+        !self.waiting.is_empty() || self.has_retries()
+    }
+
+    /// Whether the oldest blocked lease can start or continue its own batch.
+    fn has_oldest(&self) -> bool {
+        match &self.parked {
+            Some(parked) => parked.is_granted,
+            None => !self.blocked.is_empty(),
         }
-        let revokes: Vec<LeaseId> = leases.iter().map(|lease| lease.id).collect();
-        let steps =
-            ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &Want::Latches);
-        let mut claims = Claims::new(core, steps);
-        claims.claim_next(core, fx);
-        let limit = key_limit(core);
-        let round = Round::Leases;
-        self.operation = Some(RevokeOperation { claims, leases, listed: 0, limit, round });
     }
 
+    /// Starts the next batch.
+    pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
+        assert!(self.is_under_way, "a revocation began that was not requested");
+        assert!(self.running.is_none(), "a revocation began during another");
+        self.may_park = self.has_oldest() && (self.is_oldest_next || !self.has_shared_batch());
+        self.is_oldest_next = !self.may_park;
+        let batch = if !self.may_park {
+            RevocationBatch::new(core, self.take_shared_batch())
+        } else if let Some(parked) = self.parked.take() {
+            parked.batch.resume(core, fx)
+        } else {
+            let (_, oldest) = self.blocked.pop_first().expect("a lease is blocked");
+            RevocationBatch::new(core, vec![oldest])
+        };
+        self.running = Some(batch);
+        self.proceed(core, fx);
+    }
+
+    /// New leases come first, so that they never wait for another tenant's many blocked ones.
+    fn take_shared_batch(&mut self) -> Vec<Revocation> {
+        let count = self.waiting.len().min(LEASES_MAX);
+        let mut batch: Vec<_> = self.waiting.drain(..count).collect();
+        let retries = self.blocked.extract_if(self.retry_from.., |_, _| true);
+        for (number, revocation) in retries.take(LEASES_MAX - count) {
+            self.retry_from = number + 1;
+            batch.push(revocation);
+        }
+        batch
+    }
+
+    /// Whether `op` is the running batch or the parked one.
     pub fn is_operation(&self, op: ClaimId) -> bool {
-        self.operation.as_ref().is_some_and(|operation| operation.claims.op == op)
+        let parked = self.parked.as_ref().map(|parked| &parked.batch);
+        self.running.iter().chain(parked).any(|batch| batch.claims.op == op)
     }
 
-    /// Called when a shard has granted the operation's current claim.
-    pub fn claimed(&mut self, core: &mut Core, result: ClaimResult, fx: &mut Effects) {
-        let operation = self.operation.as_mut().expect("a running operation");
+    /// Called when a shard replies to a claim of batch `op`. Returns whether that has ended the
+    /// running batch.
+    pub fn claimed(
+        &mut self,
+        core: &mut Core,
+        op: ClaimId,
+        result: ClaimResult,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        if let Some(parked) = &mut self.parked
+            && parked.batch.claims.op == op
+        {
+            parked.is_granted = true;
+            // The next transaction now waits for this latch, so the other blocked leases probably
+            // find their keys free. Retry them first.
+            self.is_oldest_next = false;
+            self.tick();
+            core.want_turn();
+            return OperationProgress::Waits;
+        }
+        let batch = self.running.as_mut().expect("a running batch");
         match result {
             ClaimResult::Latches => {}
-            ClaimResult::Keys(keys) => operation.add_keys(keys),
-            ClaimResult::WrongOwner => unreachable!("no range moves during a revocation"),
+            ClaimResult::Keys(keys) => batch.add_keys(keys),
+            ClaimResult::Blocked(blocked) => return self.step_aside(core, &blocked, fx),
+            ClaimResult::WrongOwner => unreachable!("no range moves while a batch runs"),
             ClaimResult::Withdrawn => unreachable!("a revocation withdraws no claim"),
             ClaimResult::Reads(_) | ClaimResult::Corrupt => {
                 unreachable!("only transactions read rows")
             }
         }
-        self.next_claim(core, fx);
+        batch.granted();
+        self.proceed(core, fx);
+        OperationProgress::Waits
+    }
+
+    /// Parks the running batch, or starts it again without the leases that need the `blocked` part of
+    /// its claim.
+    fn step_aside(
+        &mut self,
+        core: &mut Core,
+        blocked: &Claim,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let mut batch = self.running.take().expect("a running batch");
+        if self.may_park {
+            probe("a revocation waits for a latch");
+            batch.park(core, fx);
+            let earlier = self.parked.replace(ParkedBatch { batch, is_granted: false });
+            assert!(earlier.is_none(), "two revocations that wait could deadlock");
+        } else {
+            probe("a blocked revocation steps aside");
+            self.blocked.extend(batch.take_blocked(blocked).into_iter().map(|it| (it.number, it)));
+            let others = batch.release(core, fx);
+            if !others.is_empty() {
+                self.running = Some(RevocationBatch::new(core, others));
+                self.proceed(core, fx);
+                return OperationProgress::Waits;
+            }
+        }
+        self.is_under_way = false;
+        core.want_turn();
+        OperationProgress::Ended
     }
 
     /// Issues the next claim. Once all claims of a round are granted, starts the next round. After
     /// the last round, logs the revocations.
-    fn next_claim(&mut self, core: &mut Core, fx: &mut Effects) {
-        let operation = self.operation.as_mut().expect("a running operation");
-        if operation.claims.claim_next(core, fx) {
-            return;
-        }
-        if let Round::Leases = operation.round {
-            let want = operation.start_round(Round::Query);
-            operation.claims.add(ClaimStep::for_all(core, &Claim::default(), &want));
-            return self.next_claim(core, fx);
-        }
-        // Requeue the leases for which some shard has not listed the keys.
-        let unlisted = operation.leases.split_off(operation.listed);
-        probe_if("a revocation batch is cut short", !unlisted.is_empty());
-        for PendingRevocation { id, revoker, .. } in unlisted.into_iter().rev() {
-            self.waiting.push_front((id, revoker));
-        }
-        for lease in &mut operation.leases {
-            lease.keep_first_keys(operation.limit);
-        }
-        self.reject_revokers(core);
-        let operation = self.operation.as_mut().expect("a running operation");
-        if let Round::Query = operation.round {
-            let mut keys = Vec::new();
-            for lease in &mut operation.leases {
-                keys.extend(std::mem::take(&mut lease.keys));
-            }
-            let want = operation.start_round(Round::Keys);
-            operation.claims.add(key_steps(core, keys, &want));
-            if operation.claims.claim_next(core, fx) {
-                return;
+    fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
+        let mut batch = self.running.take().expect("a running batch");
+        while !batch.claim_next(core, fx) {
+            match batch.round {
+                Round::Leases => batch.start_query(core),
+                Round::Query => {
+                    self.finish_listing(core, &mut batch);
+                    batch.start_latching_keys(core);
+                }
+                Round::Keys => {
+                    self.finish_listing(core, &mut batch);
+                    for lease in &batch.leases {
+                        self.make_final(lease.revocation.id);
+                    }
+                    self.waiting.extend(batch.log(core, fx));
+                    core.notify_coordinator_at(core.order.counter(), Message::Revoked);
+                    break;
+                }
             }
         }
-        let records =
-            log_revocations(std::mem::take(&mut operation.leases), &mut self.waiting, core);
-        if !records.is_empty() {
-            operation.claims.apply(core, LaneId(0), records, fx);
-        }
-        core.notify_coordinator_at(core.order.counter(), Message::Revoked);
+        self.running = Some(batch);
     }
 
-    /// Removes from the operation each lease whose revoking client may not write all its keys. The
-    /// client's member has already checked this, but the keys may have changed since. At this point
-    /// the keys are listed, and the latches prevent more from being attached.
-    fn reject_revokers(&mut self, core: &mut Core) {
-        let Some(operation) = &mut self.operation else { return };
-        let mut rejected = Vec::new();
-        for lease in &operation.leases {
-            if let Some(by) = &lease.revoker
-                && let Err(rejection) = check_revoke_permission(core, by, &lease.keys)
-            {
-                rejected.push((lease.id, by.origin, rejection));
-            }
+    /// Requeues the leases whose keys the shards have not listed. Also removes from the batch each
+    /// lease whose revoking client may not write all its keys. The client's member has already
+    /// checked this, but the keys may have changed since. At this point the keys are listed, and the
+    /// latches prevent more from being attached.
+    fn finish_listing(&mut self, core: &mut Core, batch: &mut RevocationBatch) {
+        let unlisted = batch.finish_listing();
+        probe_if("a revocation batch is cut short", !unlisted.is_empty());
+        for revocation in unlisted.into_iter().rev() {
+            self.waiting.push_front(revocation);
         }
-        operation.leases.retain(|lease| rejected.iter().all(|(id, ..)| *id != lease.id));
-        for (lease, origin, rejection) in rejected {
-            self.revocation_rejected(core, lease, origin, rejection);
+        for lease in std::mem::take(&mut batch.leases) {
+            match lease.check_permission(core) {
+                Ok(()) => batch.leases.push(lease),
+                Err(rejection) => self.reject(core, lease.revocation, rejection.into()),
+            }
         }
     }
 
     /// Rejects one client's revocation. The lease is still revoked if it has expired or another
     /// client is revoking it too.
-    fn revocation_rejected(
-        &mut self,
-        core: &mut Core,
-        lease: LeaseId,
-        origin: Origin,
-        rejection: auth::AuthError,
-    ) {
+    fn reject(&mut self, core: &mut Core, revocation: Revocation, error: Error) {
         probe("a revocation is rejected after its keys are listed");
-        core.reply_state(origin, Err(rejection.into()));
+        let Revocation { id, revoker, .. } = revocation;
+        core.reply_state(revoker.expect("an expiry is never rejected").origin, Err(error));
         // If the lease has expired meanwhile, `Clock::expired` must report it again.
-        self.clock.retry(lease);
-        for by in self.ending.remove(&lease).unwrap_or_default() {
-            self.revoke(core, by, lease);
+        self.clock.retry(id);
+        for by in self.ending.remove(&id).unwrap_or_default().later_revokers {
+            self.revoke(core, by, id);
         }
     }
 
     /// Called when a shard has applied the deletions.
     pub fn on_applied(&mut self, core: &mut Core) {
-        self.operation.as_mut().expect("a running operation").claims.applied(core);
+        self.running.as_mut().expect("a running batch").claims.applied(core);
     }
 
     /// Releases the latches, once W has passed the revocations. Every core then knows that the
     /// leases are gone before it evaluates a write that was waiting for one of them.
     pub fn end(&mut self, core: &mut Core, fx: &mut Effects) {
-        self.operation.take().expect("a running operation").claims.release(core, fx);
+        self.running.take().expect("a running batch").claims.release(core, fx);
         self.is_under_way = false;
         core.want_turn();
     }
@@ -352,112 +356,9 @@ impl LeaseRevocations {
     /// whose revocation was queued behind the successful one get "lease not found".
     pub fn gone(&mut self, core: &mut Core, lease: LeaseId) {
         self.clock.revoke(lease);
-        for by in self.ending.remove(&lease).unwrap_or_default() {
+        for by in self.ending.remove(&lease).unwrap_or_default().later_revokers {
             probe("a lease is revoked twice concurrently");
             core.reply_state(by.origin, Err(Error::Rejected(TxnError::LeaseNotFound)));
         }
     }
-}
-
-/// The limit on the keys that one operation deletes. Leases must expire even if the memory is full,
-/// so the limit derives from the largest range deletion that a full member still admits. A
-/// revocation holds four copies of each key.
-fn key_limit(core: &Core) -> KeyLimit {
-    let memory_bytes = core.order.usage().memory.full_deletion_bytes_max() as usize;
-    KeyLimit {
-        keys: core.limits.lease_keys.min(memory_bytes / 2 / KEY_OVERHEAD_BYTES).max(1),
-        bytes: core.limits.lease_key_bytes.min(memory_bytes / 4).max(1),
-    }
-}
-
-/// Checks that the revoking client may write a lease's `keys`.
-fn check_revoke_permission(
-    core: &Core,
-    by: &Revoker,
-    keys: &[Bytes],
-) -> Result<(), auth::AuthError> {
-    if by.has_begun || keys.is_empty() {
-        return Ok(());
-    }
-    core.control.auth.admit(by.origin.id.permit)?;
-    by.forbidden.check(keys)
-}
-
-/// Builds the claims that latch `keys`, in ascending key order (R9). For each range of the range
-/// map that contains any of the keys, one span is latched, from the lowest such key to the highest.
-fn key_steps(core: &Core, mut keys: Vec<Bytes>, want: &Want) -> Vec<ClaimStep> {
-    keys.sort_unstable();
-    let mut steps: Vec<ClaimStep> = Vec::new();
-    let mut rest = &keys[..];
-    for (owned, lane) in core.control.map.split(&KeyRange::all()) {
-        let (inside, after) = rest.split_at(rest.partition_point(|key| owned.contains(key)));
-        rest = after;
-        let [first, ..] = inside else { continue };
-        let mut range = KeyRange::single(&inside[inside.len() - 1]);
-        range.start = first.to_vec();
-        match steps.last_mut() {
-            Some(step) if step.lane == lane => step.claim.ranges.push(range),
-            _ => steps.push(ClaimStep {
-                lane,
-                claim: Claim { ranges: vec![range], ..Claim::default() },
-                want: want.clone(),
-            }),
-        }
-    }
-    steps
-}
-
-/// Logs the revocations, once the leases and their keys are latched in all shards. Leases that may
-/// have more keys are requeued in `waiting`. Returns the deletions, which the shards must still
-/// apply.
-fn log_revocations(
-    leases: Vec<PendingRevocation>,
-    waiting: &mut VecDeque<(LeaseId, Option<Revoker>)>,
-    core: &mut Core,
-) -> Vec<RecordToApply> {
-    let (keyless, leases): (Vec<_>, Vec<_>) =
-        leases.into_iter().partition(|lease| lease.is_keyless());
-    if !keyless.is_empty() {
-        let at = core.log_control(Control::Revoke(keyless.iter().map(|lease| lease.id).collect()));
-        for Revoker { origin, .. } in keyless.into_iter().filter_map(|lease| lease.revoker) {
-            core.reply_at(at, origin, Ok(ReplyBody::Done));
-        }
-    }
-    let mut records = Vec::new();
-    for PendingRevocation { id, revoker, keys, has_more } in leases {
-        if has_more {
-            probe("a lease is revoked in several revisions");
-            // The lease keeps some keys for now, so set its TTL to 0. If the leader changes, the
-            // new leader then does not renew the lease, and completes the revocation as an expiry.
-            core.log_control(Control::Grant { lease: id, ttl_s: 0 });
-            if !keys.is_empty() {
-                records.push(log_deletion(core, keys, None));
-            }
-            waiting.push_back((id, revoker.map(|by| Revoker { has_begun: true, ..by })));
-            continue;
-        }
-        let record = log_deletion(core, keys, Some(id));
-        if let Some(Revoker { origin, .. }) = revoker {
-            core.reply_at(record.at, origin, Ok(ReplyBody::Done));
-        }
-        records.push(record);
-    }
-    records
-}
-
-/// Logs the deletion of `keys` in a revision of its own. If `ends` names a lease, the same record
-/// also revokes that lease.
-fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> RecordToApply {
-    let at = core.order.take_write(core.id);
-    if let Some(lease) = ends {
-        core.append_control(at, Control::Revoke(vec![lease]));
-    }
-    let writes: Vec<_> =
-        keys.into_iter().map(|key| Write { key, change: Change::Delete }).collect();
-    let record = Record::Write { at, ends, writes: writes.clone() };
-    let release = core.release();
-    let state = core.lane(LaneId(0));
-    redo::encode(state.proposals.batch(), &record, release);
-    state.add_write(at, false);
-    RecordToApply { at, writes: (0..).zip(writes).collect(), part: None }
 }

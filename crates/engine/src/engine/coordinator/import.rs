@@ -94,7 +94,7 @@ impl Coordinator {
             for writes in revisions {
                 records.push((core.order.take_write(core.id), writes));
             }
-            let mut claims = Claims::new(core, Vec::new());
+            let mut claims = Claims::new(core);
             claims.log(core, LaneId(0), records, fx);
             self.imports.running = Some(claims);
             progress = OperationProgress::Waits;

@@ -27,7 +27,7 @@ use crate::engine::control::compaction::Compaction;
 use crate::engine::control::leases::Leases;
 use crate::engine::control::proposed_state::{ProposedState, publish_member};
 use crate::engine::control::records::{ControlRecords, OnEffect};
-use crate::engine::control::revocation::Revoker;
+use crate::engine::control::revocation_batch::Revoker;
 use crate::engine::core::{Core, WaitAction};
 use crate::engine::epoch::change::EpochStart;
 use crate::engine::epoch::follower::Follower;
@@ -402,7 +402,8 @@ impl Coordinator {
         fx: &mut Effects,
     ) {
         if !self.moves.is_operation(op) {
-            self.leases.ends.claimed(core, result, fx);
+            let progress = self.leases.ends.claimed(core, op, result, fx);
+            self.check_ended(core, progress, fx);
         } else if let ClaimResult::Withdrawn = result {
             self.moves.withdrawn(core, op, fx);
             self.begin_waiting_operations(core, fx);
@@ -514,6 +515,7 @@ impl Coordinator {
             self.compaction.watch(core);
             return self.checkpoint.tick(core, &self.releases, fx);
         }
+        self.leases.ends.tick();
         if !core.control.suspends_lease_expiry() {
             self.leases.log_remaining(core);
         }

@@ -19,14 +19,7 @@ pub enum Message {
     /// spans several shards, or cannot run in one turn (see `Core::evaluate`).
     CrossShard { origin: Origin, request: Request },
     /// Claims latches on the shard of `lane`.
-    Claim {
-        op: ClaimId,
-        lane: LaneId,
-        claim: Claim,
-        /// Whether this is the operation's first claim.
-        kind: ClaimKind,
-        want: Want,
-    },
+    Claim { op: ClaimId, lane: LaneId, claim: Claim, kind: ClaimKind, want: Want },
     /// Gives up the only claim of `op` if it is still waiting. The claim's reply is then
     /// [`ClaimResult::Withdrawn`]. A claim that is already granted stays granted.
     Withdraw { op: ClaimId, lane: LaneId },
@@ -86,6 +79,8 @@ pub enum ClaimResult {
     Corrupt,
     /// Another shard owns some of the keys. The operation must release its latches and restart.
     WrongOwner,
+    /// A claim that must not wait was rejected, because other operations hold this part of it.
+    Blocked(Claim),
     /// The claim was still waiting when [`Message::Withdraw`] arrived.
     Withdrawn,
 }

@@ -28,6 +28,7 @@ use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 
 /// A claim on the shard of `lane`, and what to read once it is granted.
+#[derive(Clone)]
 pub struct ClaimStep {
     pub lane: LaneId,
     pub claim: Claim,
@@ -36,7 +37,7 @@ pub struct ClaimStep {
 
 impl ClaimStep {
     /// One step for each shard that owns keys.
-    pub fn for_all(core: &Core, claim: &Claim, want: &Want) -> Vec<ClaimStep> {
+    pub fn for_all(core: &Core, claim: &Claim, want: &Want) -> VecDeque<ClaimStep> {
         let step = |lane| ClaimStep { lane, claim: claim.clone(), want: want.clone() };
         core.control.map.lanes().into_iter().map(step).collect()
     }
@@ -45,7 +46,6 @@ impl ClaimStep {
 /// The progress of one cross-shard operation.
 pub struct Claims {
     pub op: ClaimId,
-    steps: std::vec::IntoIter<ClaimStep>,
     /// Lanes in whose shards the operation holds or has requested latches.
     lanes: BTreeSet<LaneId>,
     /// Set once the operation's records are logged.
@@ -81,14 +81,9 @@ impl LoggedChunk {
 }
 
 impl Claims {
-    pub fn new(core: &mut Core, steps: Vec<ClaimStep>) -> Claims {
+    pub fn new(core: &mut Core) -> Claims {
         let op = ClaimId { core: core.id, number: core.new_operation() };
-        Claims { op, steps: steps.into_iter(), lanes: BTreeSet::new(), logged: None }
-    }
-
-    /// Sets the next claims to issue. All earlier ones must have been granted.
-    pub fn add(&mut self, steps: Vec<ClaimStep>) {
-        self.steps = steps.into_iter();
+        Claims { op, lanes: BTreeSet::new(), logged: None }
     }
 
     /// The lowest lane in whose shard the operation holds latches.
@@ -96,14 +91,22 @@ impl Claims {
         *self.lanes.first().expect("at least one shard")
     }
 
-    /// Issues the next claim. Returns false if all are granted.
-    pub fn claim_next(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        let Some(ClaimStep { lane, claim, want }) = self.steps.next() else { return false };
+    /// Issues a claim that waits until it is granted. All earlier claims must have their replies.
+    pub fn claim(&mut self, core: &mut Core, step: ClaimStep, fx: &mut Effects) {
         let kind = if self.lanes.is_empty() { ClaimKind::First } else { ClaimKind::Later };
+        self.issue(core, step, kind, fx);
+    }
+
+    /// Like [`Claims::claim`], but the shard replies immediately if the claim is blocked.
+    pub fn try_claim(&mut self, core: &mut Core, step: ClaimStep, fx: &mut Effects) {
+        self.issue(core, step, ClaimKind::Try, fx);
+    }
+
+    fn issue(&mut self, core: &mut Core, step: ClaimStep, kind: ClaimKind, fx: &mut Effects) {
+        let ClaimStep { lane, claim, want } = step;
         self.lanes.insert(lane);
         let message = Message::Claim { op: self.op, lane, claim, kind, want };
         core.send(core.core_of(lane), message, fx);
-        true
     }
 
     /// Logs `revisions` in `lane`, which has just taken their positions in ascending order, and

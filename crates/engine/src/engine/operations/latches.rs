@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_store::lease::AttachedKey;
+use cored_store::types::set::KeySet;
 use cored_store::types::{LaneId, LeaseId};
 
 use crate::engine::core::lane::LatchWaiter;
@@ -21,7 +22,7 @@ const LATCH_KEYS: usize = 8;
 
 impl Core {
     /// Latches keys in the shard of `lane` for operation `op`, or queues the claim until they are
-    /// free.
+    /// free. A claim that must not wait is rejected instead.
     pub fn claim(
         &mut self,
         op: ClaimId,
@@ -37,6 +38,15 @@ impl Core {
             // The keys are moving to this shard (R10). Retry the claim once they have arrived.
             let message = Message::Claim { op, lane, claim, kind, want };
             return self.lanes[index].awaiting_keys.push((op.core, message.into()));
+        }
+        if kind == ClaimKind::Try
+            && let Some(held) = self.lanes[index].latches.held_part(op, &claim)
+        {
+            return self.send(
+                op.core,
+                Message::Claimed { op, result: ClaimResult::Blocked(held) },
+                fx,
+            );
         }
         let kept = claim.clone();
         let wanted = want.clone();
@@ -117,10 +127,11 @@ impl Core {
         claim: &Claim,
     ) -> Vec<Vec<Bytes>> {
         let ranges = &claim.ranges;
-        let is_claimed =
-            |key: &[u8]| ranges.is_empty() || ranges.iter().any(|range| range.contains(key));
-        let end = ranges.last().and_then(|last| last.end.as_deref());
-        let is_before_end = |key: &&AttachedKey| end.is_none_or(|end| key[..] < *end);
+        let mut claimed = KeySet::default();
+        for range in ranges {
+            claimed.add(range.clone());
+        }
+        let is_claimed = |key: &&AttachedKey| ranges.is_empty() || claimed.covers(key, &[]);
         let shard = &self.lanes[index].shard;
         let mut count = 0;
         let mut bytes = 0;
@@ -130,13 +141,14 @@ impl Core {
             if is_full && ranges.is_empty() {
                 break;
             }
+            // A latched lease gets no further keys, so the keys that an earlier claim has listed are
+            // still among the first ones.
+            let attached = || shard.attached_keys(lease);
+            let keys_max = first_keys(attached().map(|key| &key[..]), limit).unwrap_or(usize::MAX);
             // Skip keys outside this claim. They are not latched yet, so clients can still delete
             // them or attach them to another lease.
-            let keys = || {
-                shard.attached_keys(lease).take_while(is_before_end).filter(|key| is_claimed(key))
-            };
-            let keys_max = first_keys(keys().map(|key| &key[..]), limit).unwrap_or(usize::MAX);
-            let keys: Vec<Bytes> = keys().take(keys_max).map(AttachedKey::to_bytes).collect();
+            let latched = attached().take(keys_max).filter(is_claimed);
+            let keys: Vec<Bytes> = latched.map(AttachedKey::to_bytes).collect();
             count += keys.len();
             bytes += keys.iter().map(Bytes::len).sum::<usize>();
             found.push(keys);

@@ -1,6 +1,6 @@
 //! Operations that write to several shards: transactions and lease revocations (R9). The *directing
 //! core* runs the operation. It sends each shard a *claim*, a request to latch (lock) some keys.
-//! The table shows a transaction. Revocations (`control::revocation`) and a standby's imports
+//! The table shows a transaction. Revocations (`control::revocation_batch`) and a standby's imports
 //! (`coordinator::import`) use `claims` too, but imports latch nothing.
 //!
 //! ```text

@@ -62,8 +62,7 @@ impl CrossShardTransaction {
     fn send_claim(&mut self, core: &mut Core, lane: LaneId, claim: Claim, fx: &mut Effects) {
         let want = Want::Reads { client: self.origin, reads: std::mem::take(&mut self.reads) };
         self.queried_lane = lane;
-        self.claims.add(vec![ClaimStep { lane, claim, want }]);
-        self.claims.claim_next(core, fx);
+        self.claims.claim(core, ClaimStep { lane, claim, want }, fx);
     }
 }
 
@@ -135,7 +134,7 @@ impl CrossShardTransactions {
             probe("a transaction changes its core after a move");
             return core.post(to, Message::CrossShard { origin, request }, fx);
         }
-        let claims = Claims::new(core, Vec::new());
+        let claims = Claims::new(core);
         let op = claims.op;
         let left = shard_claims.clone().into_iter();
         let limits = origin.id.allowance.restrict(&txn, core.limits);
@@ -176,7 +175,10 @@ impl CrossShardTransactions {
                 return self.begin(core, origin, request, fx);
             }
             ClaimResult::Corrupt => return self.reject(core, op, Error::Corrupt, fx),
-            ClaimResult::Latches | ClaimResult::Keys(_) | ClaimResult::Withdrawn => {
+            ClaimResult::Latches
+            | ClaimResult::Keys(_)
+            | ClaimResult::Blocked(_)
+            | ClaimResult::Withdrawn => {
                 unreachable!("a transaction reads rows")
             }
         }

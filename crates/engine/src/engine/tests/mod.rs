@@ -13,6 +13,7 @@ mod alarms;
 mod allowances;
 mod auth;
 mod auto_compact;
+mod blocked;
 mod checkpointing;
 mod corruption;
 mod cross_shard;

@@ -10,7 +10,7 @@ fn value(key: &str) -> String {
 }
 
 /// A node with two shards, and the values of `keys` on the disk. No two can share a read.
-fn stored(keys: &[&str]) -> Node {
+pub(super) fn stored(keys: &[&str]) -> Node {
     let mut node = two();
     // The cluster version advances to the release that has segments.
     node.turn(0, vec![Input::Release { member: 1, release: Release::OWN }]);
@@ -42,7 +42,7 @@ impl Node {
     }
 
     /// Carries out reads until the request has a reply.
-    fn resume(&mut self, id: (u16, u64)) -> Reply {
+    pub(super) fn resume(&mut self, id: (u16, u64)) -> Reply {
         while !self.replies.contains_key(&id) {
             self.read_next();
         }
