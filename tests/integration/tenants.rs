@@ -111,6 +111,19 @@ fn a_users_rates_apply_to_all_of_its_connections() {
 }
 
 #[test]
+fn a_users_other_calls_do_not_use_up_the_rate_for_its_renewals() {
+    let server = start(&[]);
+    let port = server.place.client;
+    let a = token_of(port, "a");
+    let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
+    assert_eq!(error_of(port, &a, "Lease/LeaseGrant", &grant), None);
+    limit(port, "set --of-user a --requests 1/s");
+    assert_exceeds((0..100).find_map(|_| put(port, &a, "a/k", 1)), "requests");
+    let renewal = pb::LeaseKeepAliveRequest { id: 7 };
+    assert_eq!(error_of(port, &a, "Lease/LeaseKeepAlive", &renewal), None);
+}
+
+#[test]
 fn a_default_limit_applies_to_each_user_without_one() {
     let server = start(&[]);
     let port = server.place.client;

@@ -284,7 +284,7 @@ impl Api {
             }
             // What waits in the queue is small, or charged.
             let held = call.memory.hold_request(message.len() + input.queued_bytes())?;
-            self.delay_message(&who).await;
+            self.delay_message(&who, call.method).await;
             input.push(message);
             if held.is_some() {
                 input.drained().await;

@@ -152,8 +152,8 @@ impl Api {
                 Some(user) => self.queue.auth()?.forbidden_bytes(user),
                 None => 0,
             };
-            // For the copy of the forbidden ranges. Writes never take the memory of local calls.
-            let _held = caller.memory.reserve_for(true, bytes).await;
+            // For the copy of the forbidden ranges.
+            let _held = caller.memory.reserve_for_renewal(bytes).await;
             let forbidden = self.forbidden(&who, Access::Write)?;
             if !forbidden.ranges.is_empty() {
                 let renewal = request::CheckedKeepAlive { ids: ids.to_vec(), forbidden };

@@ -118,19 +118,19 @@ impl Api {
         {
             share.throttle();
         }
-        self.limit_rate(&call.who, Kind::Requests, 1, ()).await
+        let wait = self.pace_request(&call.who, call.method, DELAY_MAX);
+        self.wait_or_reject(&call.who, Kind::Requests, wait, ()).await
     }
 
-    /// Charges `amount` to the caller's rate of this kind. Waits briefly, or fails. `held` is
-    /// kept only by a call that succeeds.
-    async fn limit_rate<T>(
+    /// Waits briefly for the caller's rate of this kind, or fails if `wait` is `None`. `held` is kept
+    /// only by a call that succeeds.
+    async fn wait_or_reject<T>(
         &self,
         who: &Credential,
         kind: Kind,
-        amount: u64,
+        wait: Option<Duration>,
         held: T,
     ) -> Result<T, Status> {
-        let wait = self.pace(who, kind, amount, DELAY_MAX);
         let held = wait.map(|_| held);
         // A rejection waits too, or a client that retries immediately would keep the core busy.
         self.delay(wait.unwrap_or(DELAY_MAX)).await;
@@ -155,13 +155,30 @@ impl Api {
 
     /// Delays a stream's message until the caller's rate allows it. Rejecting it would close the
     /// stream, with its watchers or the renewals of its leases.
-    pub(crate) async fn delay_message(&self, who: &Credential) {
+    pub(crate) async fn delay_message(&self, who: &Credential, method: Method) {
         loop {
-            match self.pace(who, Kind::Requests, 1, MESSAGE_DELAY_MAX) {
+            match self.pace_request(who, method, MESSAGE_DELAY_MAX) {
                 Some(wait) => return self.delay(wait).await,
                 None => self.delay(DELAY_MAX).await,
             }
         }
+    }
+
+    /// Like [`Api::pace`], for a call or a stream's message.
+    fn pace_request(
+        &self,
+        who: &Credential,
+        method: Method,
+        wait_max: Duration,
+    ) -> Option<Duration> {
+        if method == Method::LeaseKeepAlive
+            && let Some((tenant, max)) = self.limit_of(who, Kind::Requests)
+        {
+            let meter = &tenant.meters[Kind::Requests];
+            let wait_ns = meter.pace_renewal(max, now_ns(), wait_max.as_nanos() as u64);
+            return wait_ns.map(Duration::from_nanos);
+        }
+        self.pace(who, Kind::Requests, 1, wait_max)
     }
 
     /// Returns how long to wait, or `None` if that would exceed `wait_max`.
@@ -203,7 +220,8 @@ impl Api {
             turn = share.keep_values().await;
         }
         if bytes > 0 && !is_retry {
-            turn = self.limit_rate(who, Kind::WriteBytes, bytes, turn).await?;
+            let wait = self.pace(who, Kind::WriteBytes, bytes, DELAY_MAX);
+            turn = self.wait_or_reject(who, Kind::WriteBytes, wait, turn).await?;
         }
         let largest = self.settings.max_request_bytes;
         let bytes = kept.len().saturating_mul(largest).min(KEPT_BYTES_MAX + largest) as u64;

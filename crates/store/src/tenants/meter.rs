@@ -58,6 +58,8 @@ pub struct Meter {
     /// For a rate limit: the time at which all usage so far would end if it were spread out at the
     /// permitted rate. A request waits until this time is at most `BURST_NS` in the future.
     due_ns: AtomicU64,
+    /// The same for lease renewals alone; see [`Meter::pace_renewal`].
+    renewals_due_ns: AtomicU64,
     /// For a prefix limit: the number of shards in a *recount*. A shard scans its keys under the
     /// prefix when the limit is new, and again after a range move or a rollback.
     recounts: AtomicI64,
@@ -100,17 +102,17 @@ impl Meter {
     /// The wait depends only on earlier requests, and not on `amount`. A single request may
     /// therefore be larger than `per_second`; it delays the requests that follow.
     pub fn pace(&self, amount: u64, per_second: i64, now_ns: u64, wait_ns_max: u64) -> Option<u64> {
-        let cost_ns = amount.saturating_mul(1_000_000_000).checked_div(per_second as u64)?;
-        let wait_ns = |due_ns: u64| due_ns.saturating_sub(now_ns + BURST_NS);
-        let charge = |due_ns| {
-            if wait_ns(due_ns) > wait_ns_max {
-                return None;
-            }
-            Some(due_ns.max(now_ns).saturating_add(cost_ns))
-        };
-        let due_ns = self.due_ns.fetch_update(Relaxed, Relaxed, charge).ok()?;
+        let wait_ns = advance(&self.due_ns, amount, per_second, now_ns, wait_ns_max)?;
         self.add(amount as i64);
-        Some(wait_ns(due_ns))
+        Some(wait_ns)
+    }
+
+    /// Like [`Meter::pace`] for one lease renewal. It counts toward the rate, but waits only for
+    /// earlier renewals. Otherwise a busy client would cost its user's other clients their locks.
+    pub fn pace_renewal(&self, per_second: i64, now_ns: u64, wait_ns_max: u64) -> Option<u64> {
+        let wait_ns = advance(&self.renewals_due_ns, 1, per_second, now_ns, wait_ns_max)?;
+        self.pace(1, per_second, now_ns, u64::MAX);
+        Some(wait_ns)
     }
 
     /// How many nanoseconds a request would have to wait for this rate.
@@ -121,6 +123,7 @@ impl Meter {
     /// Clears the backlog of a rate, so that usage under the old limit delays no later request.
     pub fn reset_rate(&self) {
         self.due_ns.store(0, Relaxed);
+        self.renewals_due_ns.store(0, Relaxed);
     }
 
     /// Called when a shard starts a recount. Until the matching [`Meter::end_recount`],
@@ -133,6 +136,25 @@ impl Meter {
     pub(crate) fn end_recount(&self) {
         self.recounts.fetch_sub(1, Relaxed);
     }
+}
+
+/// Advances `due_ns` by the time that `amount` takes at this rate; see [`Meter::pace`].
+fn advance(
+    due_ns: &AtomicU64,
+    amount: u64,
+    per_second: i64,
+    now_ns: u64,
+    wait_ns_max: u64,
+) -> Option<u64> {
+    let cost_ns = amount.saturating_mul(1_000_000_000).checked_div(per_second as u64)?;
+    let wait_ns = |due_ns: u64| due_ns.saturating_sub(now_ns + BURST_NS);
+    let charge = |due_ns| {
+        if wait_ns(due_ns) > wait_ns_max {
+            return None;
+        }
+        Some(due_ns.max(now_ns).saturating_add(cost_ns))
+    };
+    due_ns.fetch_update(Relaxed, Relaxed, charge).ok().map(wait_ns)
 }
 
 /// A user's limit on watchers, and the meters that count them. Watchers are counted even if `max`

@@ -25,6 +25,16 @@ fn a_rate_allows_a_burst_then_delays_then_rejects() {
 }
 
 #[test]
+fn renewals_count_toward_a_rate_but_wait_only_for_each_other() {
+    let meter = Meter::default();
+    while meter.pace(1, 10, 1000 * MS, 1000 * MS).is_some() {}
+    let backlog_ns = meter.wait_ns(1000 * MS);
+    let waits_ms = [(); 6].map(|()| meter.pace_renewal(10, 1000 * MS, 200 * MS).map(|ns| ns / MS));
+    assert_eq!(waits_ms, [Some(0), Some(0), Some(0), Some(50), Some(150), None]);
+    assert_eq!(meter.wait_ns(1000 * MS), backlog_ns + 500 * MS);
+}
+
+#[test]
 fn a_change_leaves_a_subjects_other_limits_alone() {
     let limit =
         |kind: Kind, max| Limit { kind: kind.into(), subject: "a".into(), max, ..<_>::default() };

@@ -272,6 +272,23 @@ impl Account {
         held
     }
 
+    /// Reserves `bytes` for a lease renewal. Other clients can exhaust the pool with responses that
+    /// they do not read, so a renewal takes its connection's spare memory first.
+    pub(crate) async fn reserve_for_renewal(&self, bytes: usize) -> Reservation {
+        if let Some(holder) = &self.0
+            && bytes > UNCHARGED_BYTES
+            && bytes <= holder.account(Class::Connection).spare()
+        {
+            let mut held = Reservation::default();
+            held.account = self.clone();
+            held.class = Class::Connection;
+            held.resize(bytes);
+            return held;
+        }
+        // Writes never take the memory of local calls.
+        self.reserve_for(true, bytes).await
+    }
+
     /// How much a stream whose client accepts `window_bytes` should read next.
     pub(crate) fn chunk_bytes(&self, window_bytes: usize) -> usize {
         let Some(holder) = &self.0 else { return window_bytes };

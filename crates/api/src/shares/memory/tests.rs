@@ -60,6 +60,20 @@ impl TestMemory {
 }
 
 #[test]
+fn a_renewal_does_not_wait_for_the_memory_that_others_hold() {
+    let mut memory = memory(800);
+    memory.others = None;
+    let hog = memory.account();
+    let mut unread = poll(&mut reserve(&hog, true, 1)).expect("memory is available");
+    unread.resize(100 * UNIT);
+    let account = memory.account();
+    assert!(poll(&mut reserve(&account, true, 10)).is_none(), "the pool is exhausted");
+    let mut renewal: PendingReservation =
+        Box::pin(async move { account.reserve_for_renewal(10 * UNIT).await });
+    assert!(poll(&mut renewal).is_some());
+}
+
+#[test]
 fn nobody_holds_more_than_twice_what_is_left_for_others() {
     let memory = memory(100);
     let (one, other) = (memory.account(), memory.account());
