@@ -69,6 +69,11 @@ impl Users {
         Some(Request::Auth { by, command })
     }
 
+    /// Whether request `id` gets an outdated permit, once there is one.
+    pub(super) fn may_be_outdated(id: u64) -> bool {
+        id % 8 == 1
+    }
+
     /// The permit for a request to a core whose users are `auth`.
     pub(super) fn permit(&mut self, id: u64, request: &Request, auth: &Store) -> Permit {
         if matches!(request, Request::Import(_)) {
@@ -76,7 +81,7 @@ impl Users {
         }
         match self.outdated {
             // Any other request uses its member's local state, which may not have the change yet.
-            Some(permit) if needs_leader(request) && id % 8 == 1 => {
+            Some(permit) if needs_leader(request) && Users::may_be_outdated(id) => {
                 self.must_reject.insert(id);
                 permit
             }

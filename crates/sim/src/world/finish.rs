@@ -188,6 +188,10 @@ impl World {
             }
             self.run_until_idle()?;
         }
+        if self.random.one_in(4) {
+            self.renew_beside_slow_clients()?;
+            self.run_until_idle()?;
+        }
         let is_there = |it: &pb::Member| !self.members[it.id as usize - 1].is_removed;
         if self.plan.releases && self.configuration.members.iter().all(is_there) {
             self.change_release()?;

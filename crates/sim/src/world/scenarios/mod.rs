@@ -1,5 +1,6 @@
 //! Scripted scenarios for the end of a run, which random failures rarely produce.
 
+mod leases;
 mod resources;
 
 use std::sync::Arc;
