@@ -82,11 +82,11 @@ pub const CLUSTER: &[Mutant] = &[
         with: "first",
     },
     Mutant {
-        name: "a restarted follower serves linearizable reads before its first frontier",
-        rule: "R4",
-        file: "crates/engine/src/engine/forwarding/mod.rs",
-        replace: "(Responder::ThisConfirmed, Some(_)) if is_open =>",
-        with: "(Responder::ThisConfirmed, Some(_)) =>",
+        name: "a restarted member applies committed entries that the leader has not applied",
+        rule: "R15",
+        file: "crates/engine/src/replay/recovery.rs",
+        replace: "watermarks.fold(epoch_start, Position::max)",
+        with: "watermarks.fold(epoch_start, Position::max).max(Position::MAX)",
     },
     Mutant {
         name: "a newer membership is not sent on a new connection",

@@ -5,8 +5,7 @@
 //!   are accounted for (`attribution`).
 //! - Every response matches the state at the revision in its header.
 //! - A response's revision is at least as high as any that a client saw before the request was
-//!   sent, and higher for a write. Together with the previous point, this is linearizability. A
-//!   restarted member without a leader does not count where it is ahead of all leaders (R15).
+//!   sent, and higher for a write. Together with the previous point, this is linearizability.
 //! - Watchers received every event in their range exactly once and in order (`watch_checker`),
 //!   and every request on a stream got its response (`stream_checker`).
 //!
@@ -141,13 +140,10 @@ impl Checker {
         self.highest_seen
     }
 
-    /// `is_ahead` says that the response comes from a restarted member without a leader, at a
-    /// revision that no leader has published yet. It must match the history all the same.
     pub(super) fn on_reply(
         &mut self,
         id: u64,
         reply: Result<Reply, Error>,
-        is_ahead: bool,
         now_ms: u64,
     ) -> Result<(), Violation> {
         self.check_lease_response(id, &reply, now_ms)?;
@@ -175,7 +171,7 @@ impl Checker {
                     )));
                 }
                 // No client sees the revision of a confirmed permit.
-                if !is_ahead && recorded.request != Request::ConfirmPermit {
+                if recorded.request != Request::ConfirmPermit {
                     self.highest_seen = self.highest_seen.max(reply.revision);
                 }
                 recorded.reply = Some(reply);

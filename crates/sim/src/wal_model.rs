@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use cored_engine::lane::{Cut, LogRecord, RaftMessage, RecoveredLane};
 use cored_store::redo::{self, Control, Record, RecordRef};
-use cored_store::types::LaneId;
+use cored_store::types::{LaneId, Position};
 use raft::eraftpb::MessageType;
 
 /// What a record means to the protocols. Triggers wait for these.
@@ -54,6 +54,7 @@ struct LaneLog {
     term: u64,
     vote: u64,
     commit: u64,
+    watermark: Option<Position>,
     /// The indexes and versions of the memberships in `entries`.
     memberships: Vec<(u64, u64)>,
 }
@@ -175,9 +176,10 @@ impl WalModel {
         self.durable.iter().zip(cuts).all(|(log, cut)| log.has(*cut))
     }
 
-    /// Whether each lane's log says that its entry in `cuts` is committed.
-    pub(super) fn proves_committed(&self, cuts: &[Cut]) -> bool {
-        self.durable.iter().zip(cuts).all(|(log, cut)| log.commit >= cut.index)
+    /// Whether the logs say that the watermark has reached `at`, and that its `cuts` are committed.
+    pub(super) fn proves(&self, at: Position, cuts: &[Cut]) -> bool {
+        self.durable.iter().any(|log| log.watermark >= Some(at))
+            && self.durable.iter().zip(cuts).all(|(log, cut)| log.commit >= cut.index)
     }
 
     /// Whether a recovery from `cut` may need one of the lane's segments below `segment`.
@@ -213,6 +215,7 @@ impl LaneLog {
             term: 0,
             vote: 0,
             commit: cut.index,
+            watermark: None,
             memberships: Vec::new(),
         };
         lane.records().for_each(|record| log.add(&record, u64::MAX));
@@ -269,6 +272,7 @@ impl LaneLog {
         } else {
             self.term = term;
             self.vote = vote;
+            self.watermark = self.watermark.max(record.watermark());
         }
         self.commit = self.commit.max(commit.min(self.last()));
     }

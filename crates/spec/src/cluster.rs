@@ -13,7 +13,7 @@ pub struct Cluster {
     /// The highest frontier that was sent. It, or any lower one, may reach any member at any time.
     pub announced: Frontier,
     pub proposed: u8,
-    /// For the properties: all that a response, a watch or a linearizable read may have shown.
+    /// For the properties: all that a response, a watch or any kind of read may have shown.
     pub seen: Records,
 }
 
@@ -44,7 +44,6 @@ pub struct Leader {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Service {
     Open,
-    SerializableUntil(Frontier),
     ClosedUntil(Frontier),
 }
 
@@ -64,7 +63,7 @@ pub enum Action {
     TakeOver { lane: usize, log: Log },
     /// It computes P and logs the epoch record.
     LogEpoch { member: usize },
-    /// A member crashes, and recovers `state` from its checkpoint and its logged commit indexes.
+    /// A member crashes, and recovers `state` from its checkpoint and its logs.
     Restart { member: usize, state: Snapshot },
     /// A member has copied a checkpoint from another, and restarts from it.
     Install { member: usize, checkpoint: Snapshot },
@@ -119,20 +118,23 @@ impl Cluster {
 
     pub fn restart_actions(&self, spec: &Spec, member: usize, out: &mut Vec<Action>) {
         let Member { state: own, checkpoint: oldest, .. } = self.members[member];
-        for state in self.history(spec) {
+        let highest = self.members.iter().map(|it| it.served.max(it.state.position)).max();
+        for state in self.history(spec).filter(|state| Some(state.position) <= highest) {
             let is_older = state.position < oldest.position;
-            // Another member may have recovered, and made a checkpoint of, any committed state.
+            // Another member may have made a checkpoint of any state that it has had.
             if !is_older || !spec.has(Rule::InstallNotOlder) {
                 out.push(Action::Install { member, checkpoint: state });
             }
-            // The logged commit indexes can prove less than the member has applied.
+            // The logs can prove less than the member has applied.
             if !is_older && state.position < own.position {
                 out.push(Action::Restart { member, state });
             }
         }
-        // They can also prove more, because recovery does not wait for a frontier.
-        let more = own.replay(spec, self.applicable(spec, member));
-        out.extend(more.map(|state| Action::Restart { member, state }));
+        out.push(Action::Restart { member, state: own });
+        if !spec.has(Rule::RecoverUpToWatermark) {
+            let more = own.replay(spec, self.applicable(spec, member));
+            out.extend(more.map(|state| Action::Restart { member, state }));
+        }
     }
 
     /// Returns `None` if the action is not possible.
@@ -253,15 +255,13 @@ impl Cluster {
     /// Every member shows clients all that it may, as early as it may.
     pub fn serve(&mut self, spec: &Spec) {
         for member in &mut self.members {
-            if let Service::SerializableUntil(it) | Service::ClosedUntil(it) = member.service
+            if let Service::ClosedUntil(it) = member.service
                 && it <= self.announced.min(member.state.frontier())
             {
                 member.service = Service::Open;
             }
             if member.is_readable() {
                 member.served = member.served.max(member.state.position);
-            }
-            if member.service == Service::Open {
                 self.seen |= member.state.records;
             }
         }
@@ -279,9 +279,8 @@ impl Member {
         })
     }
 
-    /// Whether it serves serializable reads.
     pub fn is_readable(&self) -> bool {
-        !matches!(self.service, Service::ClosedUntil(_))
+        self.service == Service::Open
     }
 
     /// It does not know what it served before, only that all of it is in `state` or in its logs.
@@ -291,8 +290,6 @@ impl Member {
         let awaited = if spec.has(Rule::OpenAfterLog) { end.frontier() } else { state.frontier() };
         let service = if end != state && spec.has(Rule::AloneIfComplete) {
             Service::ClosedUntil(awaited)
-        } else if spec.has(Rule::OpenAtFrontier) {
-            Service::SerializableUntil(awaited)
         } else {
             Service::Open
         };

@@ -105,11 +105,12 @@ pub enum Rule {
     InstallNotOlder,
     /// Installing a checkpoint keeps a lane's entries after the cut if its log contains the cut.
     InstallKeepsEntries,
-    /// A restarted member serves linearizable reads only after it has reached a frontier. What it
-    /// has recovered may be above the leader's W.
-    OpenAtFrontier,
-    /// That frontier covers the gap-free prefix of its whole log, committed or not.
+    /// A restarted member recovers only up to a W that it has had. Its log may show that later
+    /// entries are committed, but the leader may not have applied them.
+    RecoverUpToWatermark,
+    /// It then waits for a frontier that covers the gap-free prefix of its whole log, committed or
+    /// not.
     OpenAfterLog,
-    /// Until then, it serves serializable reads only if it has recovered all of that prefix.
+    /// Without that frontier, it serves reads only if it has recovered all of that prefix.
     AloneIfComplete,
 }

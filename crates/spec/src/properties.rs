@@ -3,7 +3,7 @@
 
 use stateright::Property;
 
-use crate::cluster::{Cluster, Member, Service};
+use crate::cluster::{Cluster, Member};
 use crate::raft::{Entry, Index};
 use crate::snapshot::{Records, Snapshot, records};
 use crate::{Bounds, LANES, Rule, Spec};
@@ -45,11 +45,6 @@ pub fn all(spec: &Spec) -> Vec<Property<Spec>> {
         (elections > 1, "a term commits all barriers but no epoch record", |spec, it| {
             let has_barriers = it.committed().iter().all(|log| log.iter().any(|e| e.term == 2));
             has_barriers && it.announced.epoch == 3 && it.history(spec).all(|it| it.epoch != 2)
-        }),
-        (restarts, "a member serves alone, ahead of the leader", |_, it| {
-            let is_alone =
-                |member: &&Member| matches!(member.service, Service::SerializableUntil(_));
-            it.members.iter().filter(is_alone).any(|member| member.served > it.announced.position)
         }),
         (restarts, "a member recovers less than it served", |_, it| {
             it.members.iter().any(|it| it.state.position < it.served)
@@ -104,7 +99,7 @@ fn reads_are_linearizable(spec: &Spec, cluster: &Cluster) -> bool {
     };
     cluster.members.iter().filter(is_confirmed).all(|leader| {
         let awaited = if spec.has(Rule::ReadAtLeadersPosition) { leader.state.position } else { 0 };
-        let responds = |it: &&Member| it.service == Service::Open && it.state.position >= awaited;
+        let responds = |it: &&Member| it.is_readable() && it.state.position >= awaited;
         cluster.members.iter().filter(responds).all(|it| cluster.seen & !it.state.records == 0)
     })
 }

@@ -73,7 +73,7 @@ fn every_rule_is_necessary() {
         (Rule::ForgetUpToCuts, "every member can catch up"),
         (Rule::InstallNotOlder, "acknowledged entries stay"),
         (Rule::InstallKeepsEntries, "acknowledged entries stay"),
-        (Rule::OpenAtFrontier, "reads are linearizable"),
+        (Rule::RecoverUpToWatermark, "reads are linearizable"),
         (Rule::OpenAfterLog, "no member goes back"),
         (Rule::AloneIfComplete, "no member goes back"),
     ] {

@@ -3,11 +3,23 @@
 //!
 //! A *record* here is a record of the WAL: a Raft entry, or a lane's *hard state* (its term, vote
 //! and commit index). To *acknowledge* a ready is to tell its group that its records are durable.
+//!
+//! A hard state can also carry the member's watermark W. A restarted member applies its entries
+//! only up to the W in its logs, because a commit does not show that the leader has applied the
+//! entry. Suppose that it went further (R15):
+//!
+//! ```text
+//! leader      its disk stalls, so its W stays at revision 7
+//! followers   log revision 8, which commits it
+//! follower 1  restarts without a leader, and serves a serializable read at revision 8
+//! follower 2  serves a later linearizable read at the leader's W, revision 7
+//! ```
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use cored_store::probe::probe_if;
+use cored_store::types::Position;
 use raft::eraftpb::MessageType;
 
 use crate::engine::transfer::disk_comparison::DiskComparison;
@@ -45,8 +57,13 @@ pub struct LogWriter {
     /// Whether the disk was stalled at the last Raft tick; see [`LogWriter::is_stalled`].
     was_stalled: bool,
     comparison: DiskComparison,
-    /// Whether any commit index has advanced since [`LogWriter::tick`] last logged the indexes.
+    /// Whether this core has committed entries that the last idle write does not cover, with both
+    /// the commit indexes and the watermark; see [`LogWriter::tick`].
     has_new_commits: bool,
+    /// The latest watermark in this log, since startup.
+    logged_watermark: Position,
+    /// Whether the watermark is to be logged together with the next records.
+    is_watermark_due: bool,
     /// Whether the final commit indexes have been logged at shutdown.
     has_ended: bool,
 }
@@ -158,16 +175,33 @@ impl LogWriter {
         }
     }
 
-    /// Logs the commit indexes once the log has been idle for [`COMMIT_DELAY_MS`]. Usually the next
-    /// entries carry them instead. A single member skips this: after a restart it elects itself,
-    /// which commits all its entries.
+    /// Logs the watermark if it has advanced, so that recovery may apply the entries up to it (R15).
+    fn log_watermark(&mut self, core: &Core, fx: &mut Effects) {
+        self.is_watermark_due = false;
+        if let Some(state) = core.lanes.first()
+            && core.position() > self.logged_watermark
+        {
+            self.logged_watermark = core.position();
+            fx.records.push((state.lane(), state.group.watermark_record(core.position())));
+            self.assign_turn_number(core.now_ms(), fx);
+        }
+    }
+
+    /// Logs the commit indexes and the watermark once the log has been idle for
+    /// [`COMMIT_DELAY_MS`]. A busy log needs no write for them: every entry carries its commit
+    /// index, and the first write after each tick carries the watermark. A single member skips
+    /// this: after a restart it elects itself, which commits all its entries.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
         let has_paused = self.is_idle() && core.now_ms() >= self.persisted_ms + COMMIT_DELAY_MS;
         if core.members.is_alone {
             self.has_new_commits = false;
         } else if has_paused && self.has_new_commits {
-            self.has_new_commits = false;
+            // The watermark may reach the last committed entries only later.
+            self.has_new_commits = core.lanes.iter().any(|state| !state.cuts.is_latest());
             self.log_commits(core, fx);
+            self.log_watermark(core, fx);
+        } else {
+            self.is_watermark_due = self.has_new_commits;
         }
     }
 
@@ -176,12 +210,14 @@ impl LogWriter {
         !self.has_new_commits && self.is_idle()
     }
 
-    /// Logs the final commit indexes at shutdown, once this core has finished its work.
+    /// Logs the final commit indexes and watermark at shutdown, once this core has finished its
+    /// work.
     pub fn end(&mut self, core: &mut Core, fx: &mut Effects) {
         if !self.has_ended {
             self.has_ended = true;
             if !core.members.is_alone {
                 self.log_commits(core, fx);
+                self.log_watermark(core, fx);
             }
             // The drive loop checks in the next turn whether this core may exit.
             core.want_turn();
@@ -268,6 +304,9 @@ impl LogWriter {
             latest.messages.extend(out.after_persist.drain(..).map(to_peer));
         }
         fx.records.extend(out.stored.drain(..).map(|stored| (lane, stored)));
+        if self.is_watermark_due && fx.turn.is_some() {
+            self.log_watermark(core, fx);
+        }
         self.has_new_commits |= !out.committed.is_empty();
         let confirmed = out.confirmed.iter().copied().max();
         Some(LaneProgress { confirmed, committed: out.committed, has_more: is_durable })

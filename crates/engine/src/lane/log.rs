@@ -6,7 +6,10 @@ use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::{Buf, Bytes};
+use cored_store::format_version::Release;
 use cored_store::probe::{probe, probe_if};
+use cored_store::redo::{self, Control, Reader};
+use cored_store::types::Position;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
@@ -15,7 +18,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 pub enum LogRecordKind {
     /// A Raft entry. It replaces any previously logged entries with the same or a higher index.
     Entry = 1,
-    /// Term, vote and commit index.
+    /// Term, vote and commit index, and optionally the member's watermark.
     HardState = 2,
 }
 
@@ -26,8 +29,11 @@ pub enum LogRecordKind {
 ///      0     8  term
 ///      8     8  index      entry: its index; hard state: the vote
 ///     16     8  commit     an index up to which the entries are known to be committed
-///     24   len  the entry's data
+///     24   len  entry: its data; hard state: nothing, or the member's watermark
 /// ```
+///
+/// The watermark is encoded as a no-op redo record at that position. Release 0.7 ignores such a
+/// body, so it is logged whatever the cluster version is.
 #[derive(Clone, Debug)]
 pub struct LogRecord {
     pub kind: LogRecordKind,
@@ -54,6 +60,21 @@ impl LogRecord {
     /// entry that precedes this record in the log.
     pub(super) fn hard_state(state: &HardState, commit: u64) -> LogRecord {
         LogRecord::new(LogRecordKind::HardState, [state.term, state.vote, commit], Bytes::new())
+    }
+
+    /// Adds the member's watermark to a hard state.
+    pub(super) fn with_watermark(self, watermark: Position) -> LogRecord {
+        let mut body = Vec::new();
+        redo::encode_control(&mut body, watermark, &Control::NoOp, Release::OLDEST);
+        LogRecord { body: body.into(), ..self }
+    }
+
+    /// The member's watermark when this record was logged, if it is a hard state that has one.
+    pub fn watermark(&self) -> Option<Position> {
+        match self.kind {
+            LogRecordKind::Entry => None,
+            LogRecordKind::HardState => Reader::new(&self.body).record().ok()??.at(),
+        }
     }
 
     /// Decodes a record as it was appended to the log, without copying its body.
@@ -122,6 +143,8 @@ pub struct RecoveredLane {
     state: HardState,
     /// The highest commit index in any record.
     commit: u64,
+    /// The highest watermark in any record.
+    watermark: Option<Position>,
     cut: Cut,
     /// The last logged entry that the checkpoint covers, that is, at or below the cut. `None` if
     /// the log has no such entry, for instance because its earlier segments were recycled.
@@ -144,6 +167,7 @@ impl RecoveredLane {
         self.commit = self.commit.max(commit);
         if record.kind == LogRecordKind::HardState {
             self.state = HardState { term, vote: index, commit, ..HardState::default() };
+            self.watermark = self.watermark.max(record.watermark());
             return Ok(());
         }
         let last = match self.entries.back() {
@@ -217,7 +241,11 @@ impl RecoveredLane {
     pub fn records(&self) -> impl DoubleEndedIterator<Item = LogRecord> {
         let commit = self.committed();
         let entries = self.entries.iter().map(move |entry| LogRecord::entry(entry, commit));
-        entries.chain([LogRecord::hard_state(&self.state, commit)])
+        let mut hard_state = LogRecord::hard_state(&self.state, commit);
+        if let Some(watermark) = self.watermark {
+            hard_state = hard_state.with_watermark(watermark);
+        }
+        entries.chain([hard_state])
     }
 
     /// Drops the entries whose term is above `term`.
@@ -241,6 +269,11 @@ impl RecoveredLane {
     /// the cut, if the checkpoint was copied from another member.
     pub fn committed(&self) -> u64 {
         self.commit.clamp(self.cut.index, self.last_index())
+    }
+
+    /// The highest watermark that the member has logged with this lane's records.
+    pub fn watermark(&self) -> Option<Position> {
+        self.watermark
     }
 
     pub fn term(&self) -> u64 {

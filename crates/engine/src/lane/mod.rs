@@ -23,7 +23,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
 use cored_store::probe::probe_if;
 use cored_store::redo::Configuration;
-use cored_store::types::LaneId;
+use cored_store::types::{LaneId, Position};
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, Message, MessageType,
 };
@@ -558,6 +558,12 @@ impl Group {
         }
         self.logged_commit = commit;
         Some(LogRecord::hard_state(&self.node.raft.hard_state(), commit))
+    }
+
+    /// Returns a hard state that carries the member's `watermark`.
+    pub fn watermark_record(&self, watermark: Position) -> LogRecord {
+        let commit = self.node.raft.raft_log.applied;
+        LogRecord::hard_state(&self.node.raft.hard_state(), commit).with_watermark(watermark)
     }
 
     fn debug_assert_invariants(&self) {

@@ -17,10 +17,11 @@ pub fn describe(lane: LaneId, record: &LogRecord, mut show: impl FnMut(Option<Re
     if record.kind == LogRecordKind::HardState {
         // In a hard state, `index` holds the ID of the member voted for, or 0.
         let vote = if index == 0 { "no vote".into() } else { format!("vote for {index:x}") };
-        return show(
-            None,
-            &format!("lane {lane} term {term}: {vote}, committed up to entry {commit}"),
-        );
+        let state = format!("lane {lane} term {term}: {vote}, committed up to entry {commit}");
+        return match record.watermark() {
+            Some(watermark) => show(None, &format!("{state}, watermark {watermark}")),
+            None => show(None, &state),
+        };
     }
     let entry = format!("lane {lane} entry {index} term {term}");
     if record.body.is_empty() {

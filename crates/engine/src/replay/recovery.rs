@@ -95,7 +95,8 @@ impl CheckpointState {
 /// member must never serve an older state than that, even without a leader (R15).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CommittedState {
-    /// The end of the gap-free history among the entries that are known to be committed.
+    /// The end of the gap-free history among the entries that are known to be committed, and to be
+    /// visible to every later linearizable read.
     pub proven: Position,
     /// The end of the gap-free history among all entries, committed or not, as (epoch, position). A
     /// member exposes only what is durable in its own logs, so clients have seen no more than this.
@@ -157,11 +158,15 @@ impl Recovery {
         let CheckpointState { at, control, .. } = checkpoint.clone();
         let cuts: Vec<_> = lanes.iter().map(RecoveredLane::cut).collect();
 
-        // First merge the entries that are known to be committed. Then merge the remaining entries,
-        // and check whether any of them changes what clients can see.
+        // First merge the entries that are known to be committed, as far as a follower may without
+        // a frontier (R8): up to the member's earlier watermark, or the latest epoch record. The
+        // leader may not have applied the later ones yet. Then merge the remaining entries, and
+        // check whether any of them changes what clients can see.
         let mut held = Merge::new(at, control.epoch.clone(), &cuts);
         push_upto(&mut held, &lanes, RecoveredLane::committed)?;
-        held.step(Position::MAX, |_, _| true);
+        let epoch_start = held.last_epoch().resume.next_control();
+        let watermarks = lanes.iter().filter_map(RecoveredLane::watermark);
+        held.step(watermarks.fold(epoch_start, Position::max), |_, _| true);
         let proven = held.at();
         let mut is_all_proven = true;
         let mut is_auth_proven = true;

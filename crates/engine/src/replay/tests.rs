@@ -219,18 +219,23 @@ fn no_part_of_a_large_revision_is_applied_before_its_last_part_has_arrived() {
 }
 
 #[test]
-fn only_committed_entries_are_proven() {
-    let state = |commits: [u64; 2]| {
+fn only_committed_entries_up_to_the_logged_watermark_are_proven() {
+    let state = |commits: [u64; 2], watermark| {
         let mut commits = commits.into_iter();
-        let lanes = two_lanes()
+        let mut lanes = two_lanes()
             .map(|lane| Lane { commit: commits.next().expect("two"), ..lane }.entry(&[]));
+        let mut hard_state = [1_u64, 0, 0].map(u64::to_le_bytes).concat();
+        redo::encode_control(&mut hard_state, watermark, &Control::NoOp, Release::OWN);
+        lanes[1].records.push((LogRecordKind::HardState as u8, hard_state.into()));
         let committed = read(lanes, &<_>::default()).expect("valid logs").start.committed;
         assert_eq!(committed.exposed, (1, at(6, 2)));
         (committed.proven, committed.is_all_proven)
     };
-    assert_eq!(state([4, 2]), (at(6, 2), true), "no client has seen the write after the gap");
-    assert_eq!(state([3, 3]), (at(4, 1), false));
-    assert_eq!(state([4, 0]), (Position::START, false), "the barrier is not known to be committed");
+    let end = at(6, 2);
+    assert_eq!(state([4, 2], end), (end, true), "no client has seen the write after the gap");
+    assert_eq!(state([4, 2], at(3, 1)), (at(3, 1), false), "the leader may not have the rest");
+    assert_eq!(state([3, 3], end), (at(4, 1), false));
+    assert_eq!(state([4, 0], end), (Position::START, false), "the barrier may be uncommitted");
 }
 
 #[test]

@@ -92,11 +92,9 @@ impl World {
             return Ok(());
         }
         match *stopped_at {
-            Some(at) if !wal.proves_committed(&self.invariants.history.cuts(at)?) => {
-                Err(Violation::new(format!(
-                    "member {id} shuts down without logging the commit of {at}"
-                )))
-            }
+            Some(at) if !wal.proves(at, &self.invariants.history.cuts(at)?) => Err(Violation::new(
+                format!("member {id} shuts down without logging the commit of {at}"),
+            )),
             _ => Ok(()),
         }
     }

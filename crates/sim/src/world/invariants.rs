@@ -155,9 +155,7 @@ impl World {
     fn compare_core(&mut self, (member, core): CoreIndex) -> Result<(), Violation> {
         let Member { order, cores, wal, .. } = &self.members[member];
         let stepped = &cores[core];
-        if stepped.is_open {
-            self.check_behind_leader((member, core))?;
-        }
+        self.check_behind_leader((member, core))?;
         let Invariants { history, compared, early_compactions, .. } = &mut self.invariants;
         let engine = &stepped.engine;
         let last = compared.entry((member, core)).or_default();
@@ -298,14 +296,11 @@ impl World {
             }
             _ => {}
         }
-        // A member that has found no leader since its start serves what its own logs prove (R4).
         match reply {
             // Its revision is the member's own, and no client sees it.
             _ if *request == Request::ConfirmPermit => Ok(()),
-            Ok(reply) if needs_leader(request) || self.members[place.0].cores[place.1].is_open => {
-                self.check_published(place, reply.revision)
-            }
-            _ => Ok(()),
+            Ok(reply) => self.check_published(place, reply.revision),
+            Err(_) => Ok(()),
         }
     }
 
@@ -321,8 +316,8 @@ impl World {
         Err(Violation::new(format!("member {} {text} {published}", place.0 + 1)))
     }
 
-    /// The same for the position of a core that serves linearizable reads, since these also see
-    /// users and compactions (R8).
+    /// The same for the position of a core, also after a restart, since reads also see users and
+    /// compactions (R8, R15).
     fn check_behind_leader(&self, (member, core): CoreIndex) -> Result<(), Violation> {
         let at = self.members[member].cores[core].engine.position();
         let led = self.invariants.led.max(self.invariants.history.resumed());

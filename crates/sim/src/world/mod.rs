@@ -594,8 +594,6 @@ impl World {
         }
         // What a member would retry must have had no effect, as without a leader.
         let reply = if is_retried { Err(Error::NoLeader) } else { reply };
-        let is_ahead = !self.members[place.0].cores[place.1].is_open
-            && reply.as_ref().is_ok_and(|it| self.check_published(place, it.revision).is_err());
-        self.checker.on_reply(id, reply, is_ahead, self.now_ms)
+        self.checker.on_reply(id, reply, self.now_ms)
     }
 }

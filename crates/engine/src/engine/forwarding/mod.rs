@@ -160,9 +160,7 @@ impl Forwarding {
                 waiting.stage = RequestStage::Runs;
                 return Some(waiting.request.clone());
             }
-            // A linearizable read starts only once this core is open. Before that, its watermark
-            // can be ahead of the leader's, so a later read on another member could return older
-            // data (R4).
+            // With a leader, a restarted member serves no read until it is open (R15).
             (Responder::ThisConfirmed, Some(_)) if is_open => {
                 waiting.stage = RequestStage::Reads;
                 self.unconfirmed.push(id);

@@ -174,8 +174,8 @@ fn a_member_without_a_leader_serves_all_its_earlier_data_or_nothing() {
         let reply = node.replies.remove(&id);
         (node.order.watermark(), reply.map(|reply| reply.expect("a range").revision))
     };
-    // The last entry's commit index was not logged.
-    assert_eq!(alone(&before.log), (Revision(3), None));
+    // Neither the last entry's commit index nor the watermark was logged.
+    assert_eq!(alone(&before.log), (Revision(1), None));
     log_commits(&mut before);
     assert_eq!(alone(&before.log), (Revision(5), Some(Revision(5))));
 
@@ -213,8 +213,80 @@ fn an_old_frontier_does_not_expose_stale_data_after_a_restart() {
     assert!(serves_at(&before.log, before.order.position()));
 }
 
-/// The followers have committed revision 3, but the leader's disk is lagging, so its reads still
-/// return revision 2.
+/// Has the leader of term 5 send an entry with `record`, and report that it is committed.
+fn commit(node: &mut Node, record: Option<redo::Record>) {
+    let mut data = Vec::new();
+    if let Some(record) = record {
+        redo::encode(&mut data, &record, Release::OWN);
+    }
+    let last = node.engines[0].core.lanes[0].group.last();
+    let entry = Entry { index: last.index + 1, term: 5, data: data.into(), ..Entry::default() };
+    let append = RaftMessage {
+        msg_type: MessageType::MsgAppend,
+        from: LEADER,
+        to: 1,
+        term: 5,
+        index: last.index,
+        log_term: last.term,
+        commit: entry.index,
+        entries: vec![entry].into(),
+        ..RaftMessage::default()
+    };
+    node.hear(LEADER, PeerMessage::Raft(LaneId(0), append));
+}
+
+/// The followers have committed revision 2, but the leader's disk has stalled, so a linearizable
+/// read still returns revision 1.
+#[test]
+fn a_restarted_member_shows_no_write_that_the_leader_has_not_applied() {
+    let mut node = following(None);
+    let resume = node.order.position();
+    let control = redo::Control::Epoch(redo::Epoch { number: 5, resume, barriers: vec![1] });
+    let at = resume.next_control().next_write();
+    let writes = vec![redo::Write { key: "a".into(), change: redo::Change::Delete }];
+    let members = Configuration { version: 9, ..three() };
+    commit(&mut node, None);
+    commit(&mut node, Some(redo::Record::Control { at: resume.next_control(), control }));
+    commit(&mut node, Some(redo::Record::Write { at, ends: None, writes }));
+    commit(&mut node, Some(redo::Record::Members(members)));
+
+    // Returns the revisions of the status and of a serializable read, after a restart.
+    let alone = |node: &Node| {
+        let recovery = recover(node.log.clone(), &CheckpointState::default()).expect("valid");
+        assert_eq!(recovery.start.members.map(|it| it.version), Some(9), "its commit is logged");
+        let mut node = Node::start_among(three(), 1, 1, node.log.clone(), None);
+        let read = Request::Range(pb::RangeRequest { serializable: true, ..everything() });
+        let ids = [node.send(0, Request::Status), node.send(0, read)];
+        node.tick(0);
+        node.tick(1000);
+        ids.map(|id| node.replies.remove(&id).map(|reply| reply.expect("a read").revision))
+    };
+    assert_eq!(alone(&node), [Some(Revision(1)), None], "killed");
+    node.tick(1000);
+    assert_eq!(alone(&node), [Some(Revision(1)), None], "killed while it was idle");
+    let mut stopped = Node::start_among(three(), 1, 1, node.log.clone(), None);
+    log_commits(&mut stopped);
+    assert_eq!(alone(&stopped), [Some(Revision(1)), None], "shut down");
+
+    // The leader's disk recovers. No further entry arrives, yet the member logs its new watermark.
+    let frontier = Frontier { epoch: 5, at, commits: [4].into(), replicated: [0].into() };
+    node.hear(LEADER, PeerMessage::Frontier(frontier));
+    node.tick(1000);
+    assert_eq!(alone(&node), [Some(Revision(2)); 2]);
+
+    // A log that is never idle gets the watermark with its entries.
+    let at = at.next_write();
+    let writes = vec![redo::Write { key: "b".into(), change: redo::Change::Delete }];
+    commit(&mut node, Some(redo::Record::Write { at, ends: None, writes }));
+    let frontier = Frontier { epoch: 5, at, commits: [5].into(), replicated: [0].into() };
+    node.hear(LEADER, PeerMessage::Frontier(frontier));
+    node.tick(100);
+    let no_op = redo::Record::Control { at: at.next_control(), control: redo::Control::NoOp };
+    commit(&mut node, Some(no_op));
+    assert_eq!(alone(&node), [Some(Revision(3)); 2]);
+}
+
+/// A delayed frontier has revision 2, but clients may have seen revision 3 here.
 #[test]
 fn a_linearizable_read_after_a_restart_is_not_ahead_of_the_leader() {
     let mut before = two();
@@ -244,7 +316,7 @@ fn a_linearizable_read_after_a_restart_is_not_ahead_of_the_leader() {
     }
 }
 
-/// Logs the latest commit indexes, as a member does at shutdown.
+/// Logs the latest commit indexes and the watermark, as a member does at shutdown.
 fn log_commits(node: &mut Node) {
     let mut fx = Effects::default();
     for engine in &mut node.engines {
