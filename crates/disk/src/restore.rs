@@ -162,6 +162,7 @@ fn write<E: From<Error>>(
         others: position.others,
         compacted,
         cuts,
+        term: None,
         control: control.into(),
         contents,
     };

@@ -38,7 +38,7 @@ pub const REPLIES: Formats = &[(V0_7, 13)];
 pub const ERRORS: Formats = &[(V0_7, 40)];
 
 /// Versions of the checkpoint manifest.
-pub const MANIFESTS: Formats = &[(V0_7, 4)];
+pub const MANIFESTS: Formats = &[(V0_7, 4), (V0_8, 5)];
 
 /// Versions of the data directory's `identity` file. A member writes this file before it knows the
 /// cluster version, so every release that can be in the cluster must be able to read it.

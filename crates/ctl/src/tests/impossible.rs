@@ -166,6 +166,7 @@ fn use_store(data_dir: &Path) {
         at: at.into(),
         compacted: at,
         cuts: manifest.cuts.into(),
+        term: None,
         control: manifest.control,
         leases: Default::default(),
         layers: store.frozen(),

@@ -79,6 +79,7 @@ fn cored_backup_of(settings: &ValueSettings, change: impl FnOnce(&mut Backup)) -
         others: 0,
         compacted: COMPACTED,
         cuts: Vec::new(),
+        term: None,
         control: backup.records().into(),
         contents,
     };

@@ -8,7 +8,7 @@
 //! offset  size  field, little-endian
 //!      0     8  magic       "coredman"
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
-//!     12     4  version     4
+//!     12     4  version     5, or 4 if there is no `term`
 //!     16     8  bytes       size of the whole manifest
 //!     24     8  number      increases with each checkpoint
 //!     32     8  cluster     the cluster ID
@@ -21,6 +21,7 @@
 //!      .     …  blocks      count (4), then the block entries, in key order
 //!      .     8  others      the number of control records up to the checkpoint's position
 //!      .     …  segments    count (4), then the segment entries
+//!      .     8  term        the entries up to the cuts were committed in this term or earlier
 //! ```
 //!
 //! A block entry:
@@ -69,6 +70,8 @@ const BLOCK_BYTES: usize = 84;
 const SEGMENT_BYTES: usize = 36;
 /// Takes the place of a first key's length if a [`LongKey`] follows.
 const LONG_KEY: u32 = u32::MAX;
+/// The first version with the field `term`.
+const VERSION_WITH_TERM: u8 = 5;
 
 /// Everything in a checkpoint except the keys and values.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -88,6 +91,10 @@ pub struct Manifest {
     pub compacted: Revision,
     /// For each lane, the last entry up to which the checkpoint contains every record.
     pub cuts: Vec<Cut>,
+    /// The entries up to the cuts were committed in this term or an earlier one, which can be later
+    /// than the cuts' own. A member that starts from the checkpoint must be in at least this term
+    /// (R16). `None` if the cluster version does not allow the field, and in a restored state.
+    pub term: Option<u64>,
     /// Redo records: the membership, and the control records that, applied to an empty control
     /// state, rebuild the control state at the checkpoint's position.
     pub control: Bytes,
@@ -119,6 +126,11 @@ impl Manifest {
     /// The latest format this release supports.
     pub const VERSION: u32 = Release::OWN.latest(MANIFESTS) as u32;
 
+    /// Whether a manifest may have a `term` if `release` is the cluster version.
+    pub fn allows_term(release: Release) -> bool {
+        release.knows(MANIFESTS, VERSION_WITH_TERM)
+    }
+
     /// The position whose state the checkpoint holds.
     pub fn position(&self) -> Position {
         Position { revision: self.at, others: self.others }
@@ -143,7 +155,8 @@ impl Manifest {
             Vec::with_capacity(HEAD_BYTES + 256 + self.control.len() + entries * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);
         out.put_u32_le(0);
-        out.put_u32_le(Manifest::VERSION);
+        let version = if self.term.is_some() { VERSION_WITH_TERM } else { VERSION_WITH_TERM - 1 };
+        out.put_u32_le(version.into());
         out.put_u64_le(0);
         out.put_u64_le(self.number);
         out.put_u64_le(self.cluster);
@@ -164,6 +177,9 @@ impl Manifest {
         out.put_u32_le(count(self.contents.segments.len()));
         for segment in &self.contents.segments {
             put_segment(&mut out, segment);
+        }
+        if let Some(term) = self.term {
+            out.put_u64_le(term);
         }
         let bytes = out.len() as u64;
         out[BYTES_AT..BYTES_AT + 8].copy_from_slice(&bytes.to_le_bytes());
@@ -212,8 +228,12 @@ impl Manifest {
                 segments: Vec::new(),
             },
             others: reader.u64()?,
+            term: None,
         };
         manifest.contents.segments = reader.many(SEGMENT_BYTES, read_segment)?;
+        if version >= VERSION_WITH_TERM.into() {
+            manifest.term = Some(reader.u64()?);
+        }
         reader.end()?;
         Ok(manifest)
     }

@@ -1,3 +1,4 @@
+use cored_store::format_version::Release;
 use cored_store::mvcc::checkpoint::{BlockRef, Contents, SegmentId, SegmentRef};
 use cored_store::types::Revision;
 
@@ -30,6 +31,7 @@ fn manifest() -> Manifest {
         others: 6,
         compacted: Revision(5),
         cuts: vec![Cut { index: 9, term: 2 }, Cut { index: 0, term: 0 }],
+        term: Some(4),
         control: "records".into(),
         contents: Contents {
             blocks: vec![block(b""), block(b"m")],
@@ -53,6 +55,15 @@ fn a_manifest_round_trips() {
     assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
     let empty = Manifest::default();
     assert_eq!(Manifest::decode(&empty.encode()), Ok(empty));
+}
+
+#[test]
+fn the_previous_release_reads_only_a_manifest_without_a_term() {
+    let decode = |manifest: &Manifest| Release::OLDEST.run(|| Manifest::decode(&manifest.encode()));
+    let older = Manifest { term: None, ..manifest() };
+    assert_eq!(decode(&older).as_ref(), Ok(&older));
+    assert_eq!(decode(&manifest()), Err(ManifestError::Newer { found: 5 }));
+    assert!(Manifest::allows_term(Release::OWN) && !Manifest::allows_term(Release::OLDEST));
 }
 
 #[test]

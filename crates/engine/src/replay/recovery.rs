@@ -51,6 +51,8 @@ pub struct CheckpointState {
     /// Each lane's cut at that position, indexed by lane. If a lane is beyond the end of this list,
     /// the checkpoint contains none of its entries.
     pub lanes: Vec<Cut>,
+    /// The cuts were committed in this term or an earlier one. It is 0 if that is not known.
+    pub term: u64,
     pub control: ControlState,
     /// The membership when the checkpoint was made. A membership has no position, so it may have
     /// been committed after `at`.
@@ -60,7 +62,7 @@ pub struct CheckpointState {
 impl Default for CheckpointState {
     fn default() -> CheckpointState {
         let control = ControlState::default();
-        CheckpointState { at: Position::START, lanes: Vec::new(), control, members: None }
+        CheckpointState { at: Position::START, lanes: Vec::new(), term: 0, control, members: None }
     }
 }
 
@@ -70,6 +72,7 @@ impl CheckpointState {
         let mut checkpoint = CheckpointState {
             at: manifest.position(),
             lanes: manifest.cuts.clone(),
+            term: manifest.term.unwrap_or(0),
             ..CheckpointState::default()
         };
         let mut records = Reader::new(&manifest.control);
@@ -145,6 +148,9 @@ impl Recovery {
         let mut memberships = Vec::new();
         for (lane, recovered) in (0..).zip(&mut lanes) {
             recovered.finish().map_err(|source| RecoverError::Lane { lane, source })?;
+            // A copied checkpoint has entries that a later term than their own may have committed.
+            // A leader of a term in between can lack them, so this member must reject it (R16).
+            recovered.raise_term(checkpoint.term);
             for (index, logged) in validate(lane, recovered)? {
                 if index <= recovered.committed()
                     && members.as_ref().is_none_or(|latest| latest.version < logged.version)

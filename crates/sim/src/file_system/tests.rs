@@ -73,6 +73,7 @@ fn build(checkpoints: &mut Checkpoints, number: usize) -> bool {
             at: at.into(),
             compacted: at,
             cuts: vec![Cut { index: at.0 as u64, term: 1 }].into(),
+            term: None,
             control: control.into(),
             leases: Default::default(),
             layers: store.frozen(),

@@ -184,6 +184,7 @@ fn changes(
         at: at.into(),
         compacted: if compact { at } else { Revision::ZERO },
         cuts: vec![Cut { index: at.0 as u64, term: 1 }; usize::from(LANES)].into(),
+        term: Some(1),
         control: control.into(),
         leases: Default::default(),
         layers: store.frozen(),

@@ -15,8 +15,11 @@ use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
 use crate::engine::turn::{Effect, Effects};
 use crate::lane::Cut;
 
-/// Freezes all shards of this core at position `at`, which is in `epoch`. Sends the frozen layers
-/// and the lanes' cuts to the coordinator.
+/// Freezes all shards of this core at position `at`, which is in `epoch`. Sends the frozen layers,
+/// the lanes' cuts and their highest term to the coordinator.
+///
+/// A lane learns of a commit only in the term of a leader that has the entry. The cuts were
+/// therefore committed in that highest term, or earlier.
 pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
     let mut layers = Vec::new();
     let mut cuts = Vec::new();
@@ -26,7 +29,8 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
         layers.extend(state.shard.store().frozen());
         cuts.push((state.lane(), state.cuts.advance(state.group.lane(), epoch, at)));
     }
-    core.send(CoreId(0), Message::Frozen { layers, cuts }, fx);
+    let term = core.lanes.iter().map(|state| state.group.term()).max().unwrap_or(0);
+    core.send(CoreId(0), Message::Frozen { layers, cuts, term }, fx);
 }
 
 /// Switches this core's shards to the new checkpoint, recycles the core's log up to `cuts`, and

@@ -299,9 +299,9 @@ fn on_checkpoint(
             steps::freeze(core, at, &epoch, fx);
             engine.growth.begin_checkpoint(core);
         }
-        Message::Frozen { layers, cuts } => {
+        Message::Frozen { layers, cuts, term } => {
             engine.coordinate(|coordinator, core| {
-                coordinator.checkpoint.frozen(core, layers, cuts, fx)
+                coordinator.checkpoint.frozen(core, layers, cuts, term, fx)
             });
         }
         Message::Swap { checkpoint, cuts } => {

@@ -16,7 +16,7 @@ pub enum Message {
     /// Freezes the state at position `at` of `epoch` in the receiver's shards.
     Freeze { at: Position, epoch: Arc<Epoch> },
     /// The reply to [`Message::Freeze`], with the cuts of the sender's lanes at that position.
-    Frozen { layers: Vec<Arc<Layer>>, cuts: Vec<(LaneId, Cut)> },
+    Frozen { layers: Vec<Arc<Layer>>, cuts: Vec<(LaneId, Cut)>, term: u64 },
     /// Switches the receiver's shards to a new checkpoint.
     Swap {
         checkpoint: Arc<Checkpoint>,

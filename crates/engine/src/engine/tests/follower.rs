@@ -5,8 +5,9 @@ use cored_store::redo;
 use raft::eraftpb::{Entry, MessageType};
 
 use super::*;
+use crate::checkpoint_format::Manifest;
 use crate::engine::message::{Message, checkpoint};
-use crate::lane::{ELECTION_TICKS, RaftMessage};
+use crate::lane::{Cut, ELECTION_TICKS, Group, Output, RaftMessage, Voters};
 use crate::request::MemberChange;
 
 pub(super) const LEADER: u64 = 2;
@@ -284,6 +285,52 @@ fn a_restarted_member_shows_no_write_that_the_leader_has_not_applied() {
     let no_op = redo::Record::Control { at: at.next_control(), control: redo::Control::NoOp };
     commit(&mut node, Some(no_op));
     assert_eq!(alone(&node), [Some(Revision(3)); 2]);
+}
+
+/// The leader of term 6 has put its barrier at index 3, and is cut off. The leader of term 7 commits
+/// the entry of term 5 there. A member that has seen neither term copies a checkpoint with that entry.
+#[test]
+fn a_member_that_has_copied_a_checkpoint_rejects_a_leader_that_lacks_its_entries() {
+    let mut source = following(None);
+    let resume = source.order.position();
+    let control = redo::Control::Epoch(redo::Epoch { number: 5, resume, barriers: vec![1] });
+    let at = resume.next_control().next_control();
+    let version = ClusterVersion { release: Release::OWN, downgrade: Downgrade::No };
+    commit(&mut source, None);
+    commit(&mut source, Some(redo::Record::Control { at: resume.next_control(), control }));
+    commit(
+        &mut source,
+        Some(redo::Record::Control { at, control: redo::Control::Version(version) }),
+    );
+    let barrier = |term, index| RaftMessage {
+        msg_type: MessageType::MsgAppend,
+        from: 3,
+        to: 1,
+        term,
+        index: index - 1,
+        log_term: 5,
+        entries: vec![Entry { index, term, ..Entry::default() }].into(),
+        ..RaftMessage::default()
+    };
+    source.hear(3, PeerMessage::Raft(LaneId(0), barrier(7, 4)));
+    let frontier = Frontier { epoch: 7, at, commits: [3].into(), replicated: [0].into() };
+    source.hear(3, PeerMessage::Frontier(frontier));
+    source.send(0, Request::Checkpoint);
+    source.settle();
+    let manifest = source.build.take().expect("a build").manifest(1, 1, 1, Default::default());
+    assert_eq!(manifest.cuts, [Cut { index: 3, term: 5 }]);
+
+    let copy = Manifest::decode(&manifest.encode()).expect("a manifest");
+    let state = CheckpointState::of(&copy).expect("valid records");
+    let mut lanes = recover(vec![Vec::new()], &state).expect("empty logs").lanes;
+    let voters = Voters::from(&three());
+    let mut group = Group::new(LaneId(0), 1, &voters, lanes.remove(0), &Limits::SMALL);
+    assert_eq!(group.step(barrier(6, 3)), Ok(()));
+    let mut out = Output::default();
+    group.drain(&mut out);
+    let responses = out.messages.iter().chain(&out.after_persist);
+    let responses: Vec<_> = responses.map(|response| (response.term, response.index)).collect();
+    assert_eq!(responses, [(7, 0)], "the leader steps down, and nothing is acknowledged");
 }
 
 /// A delayed frontier has revision 2, but clients may have seen revision 3 here.

@@ -25,6 +25,8 @@ pub struct CheckpointBuild {
     pub compacted: Revision,
     /// Each lane's cut at `at`: the checkpoint contains the lane's entries up to and including it.
     pub cuts: Arc<[Cut]>,
+    /// See [`Manifest::term`].
+    pub term: Option<u64>,
     /// The membership and the control state except for the leases, encoded as redo records.
     pub control: Bytes,
     /// Encoded only with the manifest, because there may be millions.
@@ -87,6 +89,7 @@ impl CheckpointBuild {
             others: self.at.others,
             compacted: self.compacted,
             cuts: self.cuts.to_vec(),
+            term: self.term,
             control: control.into(),
             contents,
         }

@@ -22,6 +22,7 @@ use super::policy::Policy;
 use super::reason::Reason;
 use super::stage::Stage;
 use super::throttle::Throttle;
+use crate::checkpoint_format::Manifest;
 use crate::engine::core::Core;
 use crate::engine::message::Origin;
 use crate::engine::message::checkpoint::{Growth, Message};
@@ -228,6 +229,7 @@ impl CheckpointDirector {
             at,
             compacted,
             cuts: vec![Cut::default(); usize::from(core.lane_count)].into(),
+            term: None,
             control: control.into(),
             leases: core.control.leases.clone(),
             layers: Vec::new(),
@@ -240,12 +242,14 @@ impl CheckpointDirector {
         core.send_to_all(|| Message::Freeze { at, epoch: Arc::clone(&epoch) }, fx);
     }
 
-    /// Records one core's frozen layers and cuts, and starts the build once all have reported.
+    /// Records one core's frozen layers, cuts and term, and starts the build once all have
+    /// reported.
     pub fn frozen(
         &mut self,
         core: &mut Core,
         mut layers: Vec<Arc<Layer>>,
         cuts: Vec<(LaneId, Cut)>,
+        term: u64,
         fx: &mut Effects,
     ) {
         self.policy.on_frozen();
@@ -255,6 +259,9 @@ impl CheckpointDirector {
         build.layers.append(&mut layers);
         for (lane, cut) in cuts {
             Arc::make_mut(&mut build.cuts)[usize::from(lane.0)] = cut;
+        }
+        if Manifest::allows_term(*release) {
+            build.term = build.term.max(Some(term));
         }
         *missing -= 1;
         if *missing > 0 {
