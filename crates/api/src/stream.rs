@@ -142,10 +142,10 @@ impl Requests {
         Some(run)
     }
 
-    /// Whether the next run is only a part of a message.
+    /// `Some` if the next run is only a part of a message.
     #[inline]
-    pub fn is_part_next(&self) -> bool {
-        self.0.borrow().queue.front().is_some_and(|run| run.part().is_some())
+    pub fn next_part(&self) -> Option<Part> {
+        self.0.borrow().queue.front()?.part()
     }
 
     #[inline]

@@ -30,6 +30,16 @@ pub(super) trait StreamEncoder {
     /// part of a message may give no chunk.
     fn chunk(&mut self, output: &mut Requests) -> (Option<Chunk>, usize);
 
+    /// Waits until the encoder has memory for `part`, which is next. `unsent` are its earlier chunks.
+    fn poll_memory(
+        &mut self,
+        _part: Part,
+        _unsent: &UnsentChunks,
+        _: &mut Context<'_>,
+    ) -> Poll<()> {
+        Poll::Ready(())
+    }
+
     /// Called once large chunks have been sent.
     fn release(&mut self) {}
 
@@ -53,7 +63,7 @@ impl StreamEncoder for Frames {
         let mut bytes = framed_len(&first);
         let mut count = first.count();
         while bytes < BATCH_BYTES
-            && !output.is_part_next()
+            && output.next_part().is_none()
             && let Some(run) = output.pop_run()
         {
             bytes += framed_len(&run);
@@ -155,6 +165,9 @@ impl Relay {
                 Some(Ok(())) => {}
                 Some(Err(status)) => return Poll::Ready(self.finish(Some(&status))),
                 None => return Poll::Ready(self.finish(None)),
+            }
+            if let Some(part) = self.output.next_part() {
+                ready!(self.encoder.poll_memory(part, &self.unsent, cx));
             }
             let (chunk, count) = self.encoder.chunk(&mut self.output);
             self.call.messages_sent(count);

@@ -158,7 +158,8 @@ async fn streaming<C: Service, B: IncomingBody>(
     };
     let handler =
         Rc::clone(&front.calls).stream(Call::new(call.method, caller), receive, responses);
-    let lines = Box::new(Lines::new(forms, &memory));
+    let lines = Box::new(Lines::new(forms, memory, front));
+    replies.set_window(lines::WINDOW_BYTES);
     let mut relay = Relay::new(call, Box::pin(handler), replies, lines, &front.stop, due);
     // Delay the status line until the first message, so that a stream that fails before then gets
     // an HTTP error status.

@@ -1,26 +1,31 @@
 //! Converts a large response to JSON chunk by chunk. Fields stay in the order in which they arrive.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use cored_proto::shape::{Kind, Shape};
 use prost::encoding::decode_varint;
 
 use super::encoding::Encoding;
 use super::write::{self, Failure, Object};
 
-/// The converter's state. [`LargeResponse::chunks`](cored_api::LargeResponse::chunks) defines the
-/// chunk boundaries.
+/// The converter's state. A chunk can end at any byte, and only a few bytes of it are kept.
 pub(crate) struct ChunkedJson {
     shape: &'static Shape,
     encoding: Encoding,
     /// The incomplete messages, outermost first, each with its end offset.
     open: Vec<(Object, u64)>,
+    /// What is left of an incomplete key or value in the innermost message.
+    bytes_left: usize,
+    /// The end of the last chunk, if it cannot be converted alone: the start of a short field, of a
+    /// character, or of a group of three bytes for base64.
+    unconverted: Vec<u8>,
     /// Total size of the chunks so far.
     offset: u64,
 }
 
 impl ChunkedJson {
     pub(crate) fn new(shape: &'static Shape, encoding: Encoding) -> ChunkedJson {
-        ChunkedJson { shape, encoding, open: Vec::new(), offset: 0 }
+        let unconverted = Vec::new();
+        ChunkedJson { shape, encoding, open: Vec::new(), bytes_left: 0, unconverted, offset: 0 }
     }
 
     /// Converts the next chunk. Pass `None` at the end of the response.
@@ -31,39 +36,86 @@ impl ChunkedJson {
         }
         let Some(chunk) = chunk else {
             let [(outermost, _)] = &self.open[..] else { return Err(Failure::Malformed) };
+            if self.bytes_left > 0 || !self.unconverted.is_empty() {
+                return Err(Failure::Malformed);
+            }
             outermost.end(&mut text);
             return Ok(text.freeze());
         };
         self.offset += chunk.len() as u64;
+        let mut joined = std::mem::take(&mut self.unconverted);
         let mut rest = &chunk[..];
+        if !joined.is_empty() {
+            joined.extend_from_slice(chunk);
+            rest = &joined;
+        }
         while !rest.is_empty() {
-            self.field(&mut rest, &mut text)?;
+            let before_bytes = rest.len();
+            if self.bytes_left > 0 {
+                self.continue_bytes(&mut rest, &mut text)?;
+            } else {
+                self.field(&mut rest, &mut text)?;
+            }
+            if rest.len() == before_bytes {
+                break;
+            }
             let reached = self.offset - rest.len() as u64;
             while let Some((complete, _)) = self.open.pop_if(|(_, end)| *end <= reached) {
                 complete.end(&mut text);
             }
         }
+        self.unconverted = rest.to_vec();
         Ok(text.freeze())
     }
 
-    /// Writes the first field of `rest`, or just opens it if it is a message that continues in the
-    /// next chunk.
+    /// Writes the first field of `rest`. If it continues in the next chunk, a message, key or value is
+    /// only opened, and any other field stays in `rest`.
     fn field(&mut self, rest: &mut &[u8], text: &mut BytesMut) -> Result<(), Failure> {
         let (object, _) = self.open.last_mut().expect("the outermost message stays open");
+        let mut after = *rest;
+        if let Ok(field) = write::next_value(&mut after, object.shape) {
+            *rest = after;
+            let Some((index, value)) = field else { return Ok(()) };
+            return object.write(index, value, self.encoding, text);
+        }
         let mut content = *rest;
-        let mut number = || decode_varint(&mut content).map_err(|_| Failure::Malformed);
-        let key = number()?;
-        if let Some(index) = write::field_index(object.shape, key)
-            && let Kind::Message(shape) = object.shape.fields[index].kind
-            && let len = number()?
-            && len > content.len() as u64
-        {
-            object.begin_value(index, text);
-            let end = (self.offset - content.len() as u64).saturating_add(len);
-            self.open.push((Object::begin(shape, text), end));
-            *rest = content;
-        } else if let Some((index, value)) = write::next_value(rest, object.shape)? {
-            object.write(index, value, self.encoding, text)?;
+        let Ok(key) = decode_varint(&mut content) else { return Ok(()) };
+        let Ok(len) = decode_varint(&mut content) else { return Ok(()) };
+        let Some(index) = write::field_index(object.shape, key) else { return Ok(()) };
+        match object.shape.fields[index].kind {
+            Kind::Message(shape) => {
+                object.begin_value(index, text);
+                let end = (self.offset - content.len() as u64).saturating_add(len);
+                self.open.push((Object::begin(shape, text), end));
+            }
+            Kind::Bytes => {
+                object.begin_value(index, text);
+                text.put_u8(b'"');
+                self.bytes_left = len as usize;
+            }
+            _ => return Ok(()),
+        }
+        *rest = content;
+        Ok(())
+    }
+
+    /// Writes as much of the open key or value as `rest` allows.
+    fn continue_bytes(&mut self, rest: &mut &[u8], text: &mut BytesMut) -> Result<(), Failure> {
+        let mut len = self.bytes_left.min(rest.len());
+        if len < self.bytes_left {
+            len = match self.encoding {
+                Encoding::Base64 => len - len % 3,
+                Encoding::Utf8 => match std::str::from_utf8(rest) {
+                    Err(error) if error.error_len().is_none() => error.valid_up_to(),
+                    _ => len,
+                },
+            };
+        }
+        write::bytes_unquoted(&rest[..len], self.encoding, text)?;
+        *rest = &rest[len..];
+        self.bytes_left -= len;
+        if self.bytes_left == 0 {
+            text.put_u8(b'"');
         }
         Ok(())
     }

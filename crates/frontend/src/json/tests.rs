@@ -464,3 +464,28 @@ fn chunks_may_end_inside_embedded_messages() {
     text.extend(writer.write(None).expect("valid"));
     assert_eq!(String::from_utf8(text).expect("text"), json(&whole, shape));
 }
+
+#[test]
+fn chunks_may_end_at_any_byte_and_are_converted_without_delay() {
+    use cored_proto::etcdserverpb as pb;
+    use cored_proto::mvccpb::{Event, KeyValue};
+    let value = "\"\u{e9}\n\u{1f600}\u{1}xy".repeat(100).into();
+    let kv = Some(KeyValue { key: "key".into(), value, lease: -1, ..Default::default() });
+    let events = vec![Event { r#type: 1, kv: kv.clone(), prev_kv: kv }; 2];
+    let response =
+        pb::WatchResponse { watch_id: 300, cancel_reason: "why".into(), events, ..<_>::default() };
+    let whole = response.encode_to_vec();
+    let shape = shape_of("WatchResponse");
+    for encoding in [Encoding::Base64, Encoding::Utf8] {
+        for chunk_bytes in [1, 2, 5, 64, 1001] {
+            let mut writer = super::ChunkedJson::new(shape, encoding);
+            let mut text = Vec::new();
+            for (n, chunk) in whole.chunks(chunk_bytes).enumerate() {
+                text.extend(writer.write(Some(&chunk.to_vec().into())).expect("valid"));
+                assert!(text.len() + 20 > n * chunk_bytes, "a value is collected");
+            }
+            text.extend(writer.write(None).expect("valid"));
+            assert_eq!(String::from_utf8(text).ok(), write_as(encoding, &whole, shape).ok());
+        }
+    }
+}

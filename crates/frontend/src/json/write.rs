@@ -162,12 +162,11 @@ fn write_value(
 ) -> Result<(), Failure> {
     match (field.kind, value) {
         (Kind::Message(shape), Wire::Bytes(bytes)) => message(bytes, shape, encoding, out)?,
-        (Kind::Bytes, Wire::Bytes(bytes)) => match encoding {
-            Encoding::Base64 => base64(bytes, out),
-            Encoding::Utf8 => {
-                string(std::str::from_utf8(bytes).map_err(|_| Failure::NotUtf8)?, out);
-            }
-        },
+        (Kind::Bytes, Wire::Bytes(bytes)) => {
+            out.put_u8(b'"');
+            bytes_unquoted(bytes, encoding, out)?;
+            out.put_u8(b'"');
+        }
         (Kind::String, Wire::Bytes(bytes)) => string(&String::from_utf8_lossy(bytes), out),
         (Kind::Bool, Wire::Number(number)) => {
             out.put_slice(if number != 0 { b"true" } else { b"false" });
@@ -189,18 +188,34 @@ fn write_value(
     Ok(())
 }
 
+/// Appends a key or a value, or a part of one, without its quotes.
+pub(super) fn bytes_unquoted(
+    bytes: &[u8],
+    encoding: Encoding,
+    out: &mut BytesMut,
+) -> Result<(), Failure> {
+    match encoding {
+        Encoding::Base64 => base64(bytes, out),
+        Encoding::Utf8 => escape(std::str::from_utf8(bytes).map_err(|_| Failure::NotUtf8)?, out),
+    }
+    Ok(())
+}
+
 fn base64(bytes: &[u8], out: &mut BytesMut) {
-    out.put_u8(b'"');
     let at = out.len();
     let len = base64::encoded_len(bytes.len(), true).expect("far below the address space");
     out.resize(at + len, 0);
     STANDARD.encode_slice(bytes, &mut out[at..]).expect("the length is the encoder's own");
-    out.put_u8(b'"');
 }
 
 /// Appends `text` as a JSON string.
 pub(crate) fn string(text: &str, out: &mut BytesMut) {
     out.put_u8(b'"');
+    escape(text, out);
+    out.put_u8(b'"');
+}
+
+fn escape(text: &str, out: &mut BytesMut) {
     let mut plain = 0;
     for (at, byte) in text.bytes().enumerate() {
         let escape: &[u8] = match byte {
@@ -223,7 +238,6 @@ pub(crate) fn string(text: &str, out: &mut BytesMut) {
         }
     }
     out.put_slice(&text.as_bytes()[plain..]);
-    out.put_u8(b'"');
 }
 
 pub(crate) fn display(text: std::fmt::Arguments<'_>, out: &mut BytesMut) {

@@ -3,6 +3,7 @@
 mod framing;
 mod gateway;
 mod hostile;
+mod large_lines;
 mod page;
 mod raw;
 mod test_server;

@@ -13,16 +13,19 @@ use std::sync::{Arc, Mutex};
 use bytes::{Bytes, BytesMut};
 use cored_api::http::endpoints::Page;
 use cored_api::status::{Code, Status};
-use cored_api::stream::Responses;
+use cored_api::stream::{MessageRun, Part, Responses};
 use cored_api::{Call, Caller, LargeResponse, Progress, Response};
 use cored_metrics::CoreMetrics;
 use cored_net::runtime;
 use cored_net::testing::wait::{Deadline, TIMEOUT};
 use cored_net::tls;
 use cored_proto::call::ClusterIdentity;
+use cored_proto::etcdserverpb::WatchResponse;
+use cored_proto::mvccpb::{Event, KeyValue};
 use cored_proto::{Kind, Method};
 use futures_lite::stream;
 use http::{HeaderMap, Request};
+use prost::Message as _;
 
 use super::raw;
 use crate::{
@@ -34,6 +37,26 @@ use crate::{
 pub(super) type EventLog = Arc<Mutex<Vec<String>>>;
 
 const MESSAGE_BYTES_MAX: usize = 2 << 20;
+
+/// Once this event is in the log, each watch gets [`LARGE_EVENTS`] events of [`LARGE_BYTES`].
+pub(super) const LARGE: &str = "events are large";
+pub(super) const LARGE_EVENTS: usize = 2;
+pub(super) const LARGE_BYTES: usize = 900_000;
+
+/// Sends it in parts, as the watch hub does.
+async fn send_large_event(responses: &Responses) {
+    let kv = Some(KeyValue { value: vec![0; LARGE_BYTES].into(), ..Default::default() });
+    let events = vec![Event { kv, ..Default::default() }];
+    let message = WatchResponse { events, ..Default::default() }.encode_to_vec();
+    let mut offset = 0;
+    for bytes in message.chunks(20_000) {
+        let is_last = offset + bytes.len() == message.len();
+        let part = Part { message_bytes: message.len() as u32, offset: offset as u32, is_last };
+        responses.push_run(MessageRun::of_part(bytes.to_vec().into(), part));
+        responses.drained().await;
+        offset += bytes.len();
+    }
+}
 
 /// A service that echoes requests. Some methods behave differently for specific tests.
 struct Echo {
@@ -122,6 +145,11 @@ impl Service for Echo {
                     if !responses.ready().await {
                         return;
                     }
+                }
+            }
+            "Watch" if self.heard.lock().expect("not poisoned").contains(&LARGE.into()) => {
+                for _ in 0..LARGE_EVENTS {
+                    send_large_event(&responses).await;
                 }
             }
             "Observe" => responses.end(Err(Status::fixed(Code::Unavailable, "not now"))),

@@ -24,7 +24,7 @@ fn request(path: &str, headers: &str) -> String {
 }
 
 /// Opens a WebSocket, and also returns the response headers.
-fn open(server: &TestServer, path: &str, headers: &str) -> (TcpStream, String) {
+pub(super) fn open(server: &TestServer, path: &str, headers: &str) -> (TcpStream, String) {
     let mut stream = server.connect();
     stream.write_all(request(path, headers).as_bytes()).expect("sent");
     let mut head = Vec::new();
@@ -46,7 +46,7 @@ fn send(stream: &mut TcpStream, kind: u8, payload: &[u8]) {
     stream.write_all(&[&[kind, len][..], &mask, &payload].concat()).expect("sent");
 }
 
-fn receive(stream: &mut TcpStream) -> (u8, Vec<u8>) {
+pub(super) fn receive(stream: &mut TcpStream) -> (u8, Vec<u8>) {
     let mut head = [0; 2];
     stream.read_exact(&mut head).expect("a frame");
     let mut len = usize::from(head[1]);

@@ -36,7 +36,10 @@ impl<'a, C> Outbox<'a, C> {
     ///
     /// A large unary response comes in chunks, and its length is known only after the last. These are
     /// collected, and charged to `held`. Only one that exceeds the client's share is fragmented.
+    ///
+    /// A stream has waited for the memory to collect its lines. Each of its chunks is a frame.
     pub(super) async fn send(&self, mut body: Body, mut held: PartialRequest) -> io::Result<()> {
+        let is_stream = matches!(body, Body::Stream(_));
         let mut begun: Vec<Vec<u8>> = Vec::new();
         let mut begun_bytes = 0;
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
@@ -48,7 +51,7 @@ impl<'a, C> Outbox<'a, C> {
                 let is_last = part.len() == data.remaining() && body.is_end_stream();
                 let is_final = line_end.is_some() || is_last;
                 begun_bytes += part.len();
-                if is_final || !held.try_reserve(begun_bytes) {
+                if is_final || is_stream || !held.try_reserve(begun_bytes) {
                     begun_bytes = 0;
                     self.send_frame(&std::mem::take(&mut begun), part, is_final).await?;
                     held.release();

@@ -45,6 +45,10 @@ const SPARE_BYTES_MAX: usize = 64 << 20;
 /// others. It is charged in full once it exists.
 const RESERVED_DIVISOR: usize = 2;
 
+/// A connection waits for spare memory only up to this fraction (1/n) of the connections' budget. Much
+/// more is not spare even if it is alone.
+const AWAITED_SPARE_DIVISOR: usize = 4;
+
 const EXHAUSTED: Status = Status::fixed(Code::ResourceExhausted, "etcdserver: too many requests");
 
 /// What memory is charged to; see [`Pools`].
@@ -54,7 +58,7 @@ enum Class {
     #[default]
     Response,
     Local,
-    /// Nothing waits for this.
+    /// Only what can do without it waits for this; see [`Account::reserve_spare`].
     Connection,
 }
 
@@ -287,6 +291,20 @@ impl Account {
         }
         // Writes never take the memory of local calls.
         self.reserve_for(true, bytes).await
+    }
+
+    /// Charges the connection for `bytes` once it has that much to [spare](pool::Account::spare).
+    /// Returns `None` if it never will. Nothing takes spare memory back from a client that does not
+    /// receive, so the caller must give up after a while.
+    pub async fn reserve_spare(&self, bytes: usize) -> Option<Charge> {
+        let holder = self.0.as_ref()?;
+        if holder.admit_now(Class::Connection, bytes).is_none() {
+            if bytes > holder.memory.shares.pools.connections.size() / AWAITED_SPARE_DIVISOR {
+                return None;
+            }
+            holder.wait(Class::Connection, bytes).await;
+        }
+        Some(holder.charge(Class::Connection, bytes))
     }
 
     /// How much a stream whose client accepts `window_bytes` should read next.

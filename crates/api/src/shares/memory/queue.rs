@@ -15,13 +15,14 @@ use futures_channel::oneshot;
 use super::{Class, Holder, UNCHARGED_BYTES};
 use crate::shares::{Charge, Pools};
 
-const CLASSES: [Class; 3] = [Class::Request, Class::Response, Class::Local];
+/// The first three are the parts of the pool.
+const CLASSES: [Class; 4] = [Class::Request, Class::Response, Class::Local, Class::Connection];
 
 /// A connection stays in the queue until a call of [`Queue::serve`] finds that it has no waiters left.
 #[derive(Default)]
 pub(super) struct Queue {
     /// By class.
-    lines: [Line; 3],
+    lines: [Line; CLASSES.len()],
 }
 
 #[derive(Default)]
@@ -35,8 +36,8 @@ struct Line {
 #[derive(Default)]
 pub(super) struct Waiters {
     /// By class, and then in the order of their arrival.
-    calls: [RefCell<BTreeMap<u64, Waiter>>; 3],
-    is_queued: [Cell<bool>; 3],
+    calls: [RefCell<BTreeMap<u64, Waiter>>; CLASSES.len()],
+    is_queued: [Cell<bool>; CLASSES.len()],
 }
 
 struct Waiter {
@@ -70,7 +71,12 @@ impl Holder {
         if class == Class::Local && self.account(Class::Response).has_room(bytes) {
             return Some(Class::Response);
         }
-        self.account(class).may_proceed(bytes).then_some(class)
+        let account = self.account(class);
+        let fits = match class {
+            Class::Connection => bytes <= account.spare(),
+            _ => account.may_proceed(bytes),
+        };
+        fits.then_some(class)
     }
 
     /// Like [`Holder::admit`], for a new call. It does not overtake the calls of its owner.
@@ -112,9 +118,10 @@ impl Holder {
 }
 
 impl Queue {
+    /// Whether no call waits for memory of the pool.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.lines.iter().all(|line| line.owners.borrow().is_empty())
+        self.lines[..Class::Connection as usize].iter().all(|line| line.owners.borrow().is_empty())
     }
 
     /// Grants memory while there is some. `waker` is woken when more is released.
@@ -152,7 +159,7 @@ impl Queue {
     /// Whether a request has waited for long, and whether a response has. A connection whose responses
     /// wait for its client does not count, because that may be what it waits for.
     pub(super) fn starvation(&self, is_long_ago: impl Fn(Instant) -> bool) -> [bool; 2] {
-        let [requests, responses, local] = CLASSES.map(|class| {
+        let [requests, responses, local, _] = CLASSES.map(|class| {
             let owners = self.lines[class as usize].owners.borrow();
             owners.values().flatten().any(|holder| {
                 let calls = holder.waiters.calls[class as usize].borrow();
