@@ -5,6 +5,7 @@
 //! other clients are served between slices. [`Sorter`] handles sort orders other than key order.
 
 use std::fmt;
+use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 
@@ -85,8 +86,6 @@ pub(crate) struct Rows {
     rest: Remainder,
     /// Replaces `rest` for a sorted range, once the first pass is done.
     sorter: Option<Sorter>,
-    /// How far the last chunk is from the end of its rows.
-    unfinished_bytes: usize,
 }
 
 #[derive(Clone)]
@@ -95,8 +94,8 @@ struct Remainder {
     keys: Option<KeyRange>,
     /// Rows left until the limit.
     rows: usize,
-    /// How much of their encoding has been sent.
-    sent_bytes: usize,
+    /// The rest of the first row's encoding, if a chunk has ended inside it. Otherwise empty.
+    unfinished: Range<usize>,
 }
 
 impl Rows {
@@ -115,8 +114,8 @@ impl Rows {
         };
         let keys = Some(KeyRange::from_request(&request.key, &request.range_end));
         let reader = Reader::new(queue, range, held);
-        let rest = Remainder { keys, rows, sent_bytes: 0 };
-        Rows { reader, field_key: KVS, rest, sorter: None, unfinished_bytes: 0 }
+        let rest = Remainder { keys, rows, unfinished: 0..0 };
+        Rows { reader, field_key: KVS, rest, sorter: None }
     }
 
     /// Call after the first pass. From now on the rows are read as the client accepts them, and no
@@ -194,7 +193,7 @@ impl Rows {
 
     /// How many bytes the next chunks must add to the last one to complete its rows.
     pub(crate) fn unfinished_bytes(&self) -> usize {
-        self.unfinished_bytes
+        self.rest.unfinished.len()
     }
 
     /// The next rows, or `None` at the end. The previous chunk must have been sent.
@@ -214,37 +213,39 @@ impl Rows {
     }
 
     /// If the window [allows](Window::allow_partial_rows) it, a chunk ends inside a row for which its
-    /// connection has no memory. The rest of that row is read again.
+    /// connection has no memory. The next chunk reads only as much of that row as it sends.
     async fn next_in_key_order(&mut self) -> Result<Option<BytesMut>, Status> {
-        let Rows { reader, field_key, rest, unfinished_bytes, .. } = self;
+        let Rows { reader, field_key, rest, .. } = self;
+        let may_cut = reader.window.as_ref().is_some_and(Window::allows_partial_rows);
+        let account = reader.held.account().clone();
         while rest.rows > 0 && rest.keys.is_some() {
-            let before = rest.clone();
-            let sliced = reader.slice(&mut rest.keys, rest.rows, SliceOutput::Encoded).await?;
-            let mut kvs = sliced.kvs;
-            if *field_key != KVS {
-                set_field_keys(&mut kvs, *field_key);
+            let offset = if rest.unfinished.is_empty() { 0 } else { rest.unfinished.start };
+            let mut output = SliceOutput::Encoded;
+            if may_cut {
+                // The previous chunk has been sent, so its memory is spare again.
+                reader.held.start_sending_chunk(0);
+                output =
+                    SliceOutput::Excerpt(offset..account.chunk_bytes_max().saturating_add(offset));
             }
-            rest.rows -= sliced.rows;
-            rest.sent_bytes = before.sent_bytes.saturating_sub(kvs.len());
-            if kvs.len() <= before.sent_bytes {
+            let mut keys = rest.keys.clone();
+            let sliced = reader.slice(&mut keys, rest.rows, output).await?;
+            let mut kvs = sliced.kvs;
+            let bytes_max = if may_cut { account.chunk_bytes_max() } else { usize::MAX };
+            if kvs.len() > bytes_max {
+                // Other streams have taken the spare memory during the read.
                 continue;
             }
-            let bytes_max = reader.held.account().chunk_bytes_max();
-            let is_cut = before.sent_bytes > 0 || *unfinished_bytes > 0;
-            let may_cut = reader.window.as_ref().is_some_and(Window::allows_partial_rows);
-            if !may_cut || !is_cut && kvs.capacity() <= bytes_max {
+            *rest =
+                Remainder { keys, rows: rest.rows - sliced.rows, unfinished: sliced.unfinished };
+            if *field_key != KVS && offset == 0 {
+                set_field_keys(&mut kvs, *field_key);
+            }
+            if kvs.capacity() > bytes_max {
+                kvs = BytesMut::from(&kvs[..]);
+            }
+            if !kvs.is_empty() {
                 return Ok(Some(kvs));
             }
-            let unsent = &kvs[before.sent_bytes..];
-            if *unfinished_bytes == 0 {
-                *unfinished_bytes = unsent.len();
-            }
-            let len = unsent.len().min(*unfinished_bytes).min(bytes_max);
-            *unfinished_bytes -= len;
-            if len < unsent.len() {
-                *rest = Remainder { sent_bytes: before.sent_bytes + len, ..before };
-            }
-            return Ok(Some(BytesMut::from(&unsent[..len])));
         }
         Ok(None)
     }
@@ -270,13 +271,14 @@ impl Rows {
     }
 }
 
-/// Replaces the protobuf field key of each length-delimited field in `fields`.
+/// Replaces the protobuf field key of each length-delimited field in `fields`. The last one may be
+/// incomplete.
 fn set_field_keys(fields: &mut [u8], key: u8) {
     let mut at = 0;
     while at < fields.len() {
         fields[at] = key;
         let mut rest = &fields[at + 1..];
-        let len = decode_varint(&mut rest).expect("encoded by a shard of this member");
+        let Ok(len) = decode_varint(&mut rest) else { return };
         at = fields.len() - rest.len() + len as usize;
     }
 }

@@ -203,12 +203,27 @@ impl Watches {
                     self.read_done(core, reads, result, fx);
                 }
                 Action::Unregister { watcher } => self.unregister(core, watcher, fx),
-                Action::History { watcher, range, from, through, prev_kv, max_bytes, pin } => {
+                Action::History {
+                    watcher,
+                    range,
+                    from,
+                    through,
+                    prev_kv,
+                    max_bytes,
+                    encode,
+                    pin,
+                } => {
                     let through = through.min(core.turn_watermark());
                     // The shards divide the size limit among them.
                     let max_bytes = max_bytes / core.control.map.split(&range).len().max(1);
-                    let read =
-                        ShardRead::History { from, through, previous: prev_kv, max_bytes, pin };
+                    let read = ShardRead::History {
+                        from,
+                        through,
+                        previous: prev_kv,
+                        max_bytes,
+                        encode,
+                        pin,
+                    };
                     let result = reads.begin(core, watcher, &range, read, fx);
                     self.read_done(core, reads, result, fx);
                 }

@@ -5,6 +5,7 @@
 //! which is *pinned* so that garbage collection keeps its versions. Each slice returns the key at
 //! which the next one starts. A *row* is one `KeyValue`.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::BytesMut;
@@ -87,6 +88,9 @@ pub enum SliceOutput {
     Length,
     /// [`SliceReply::kvs`], in key order.
     Encoded,
+    /// Like `Encoded`, but at most these bytes of it, and no more than a large row has. The last row can
+    /// thus be [unfinished](SliceReply::unfinished). A slice that starts inside a row has no other row.
+    Excerpt(Range<usize>),
     /// [`SliceReply::sorted`]: the first rows within the bounds, in the request's sort order.
     Sorted(SortBounds),
 }
@@ -114,6 +118,9 @@ pub struct SliceReply {
     pub bytes: u64,
     /// For [`SliceOutput::Encoded`]: `kvs` fields as in [`RangeReply`](super::RangeReply).
     pub kvs: BytesMut,
+    /// For [`SliceOutput::Excerpt`]: the bytes of the last row that `kvs` lacks. Unless this is empty,
+    /// that row does not count in `rows`, and `next` is its key.
+    pub unfinished: Range<usize>,
     /// For [`SliceOutput::Sorted`]: the selected rows, in no particular order. When sorting by
     /// value, they include their values even if the request has `keys_only`.
     pub sorted: Vec<KeyValue>,

@@ -4,7 +4,7 @@
 use cored_store::mvcc::{VersionId, VersionRef};
 use cored_store::redo::{ChangeRef, Part, Write};
 use cored_store::types::{CoreId, KeyRange, LeaseId, Revision};
-use cored_store::watch::{Event, MatchedEvent, WatcherId};
+use cored_store::watch::{Encode, Event, MatchedEvent, WatcherId};
 
 use super::{KeyBounds, Shard};
 
@@ -185,6 +185,7 @@ impl Shard {
         version: VersionRef<'_>,
         previous: bool,
         pinned: Revision,
+        encode: &Encode,
     ) -> (Option<Event>, usize) {
         let before = if previous {
             self.store.before_pinned(version.key, version.id(), pinned)
@@ -192,6 +193,14 @@ impl Shard {
             None
         };
         let bytes = version.kv_len() + before.map_or(0, |before| before.kv_len());
+        let excerpt = match encode {
+            Encode::UpTo(bytes_max) if bytes <= *bytes_max => None,
+            Encode::UpTo(_) => Some(0..0),
+            Encode::Excerpt(wanted) => Some(wanted.clone()),
+        };
+        if let Some(wanted) = excerpt {
+            return (Some(Event::excerpt(&self.store, version, before, wanted)), bytes);
+        }
         let before = before.map(|before| self.store.read_value(before));
         let built = self.store.read_with(version, |version| match before {
             Some(before) => Some(event(&version, Some(&before?))),

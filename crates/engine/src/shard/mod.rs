@@ -10,7 +10,7 @@ mod reads;
 
 pub use apply::OutgoingEvents;
 pub use evaluate::{Context, Outcome, WRITE_KEYS, has_range_delete};
-pub use reads::{Coverage, HistoryReply, RangeTooLarge, Rows, encode_kvs, page_rows};
+pub use reads::{Coverage, HistoryRead, HistoryReply, RangeTooLarge, Rows, encode_kvs, page_rows};
 
 use std::sync::Arc;
 

@@ -10,11 +10,11 @@
 
 use bytes::{BufMut, BytesMut};
 use cored_proto::etcdserverpb as pb;
-use cored_store::mvcc::{VersionId, VersionRef};
+use cored_store::mvcc::{Excerpt, VersionId, VersionRef};
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, RowOrder};
 use cored_store::types::{KeyRange, Revision};
-use cored_store::watch::Event;
+use cored_store::watch::{Encode, Event};
 use prost::Message as _;
 use prost::encoding::encoded_len_varint;
 
@@ -66,6 +66,22 @@ pub enum Coverage {
     /// rows of all shards are merged. An unsorted, unfiltered request needs only the first
     /// `rows_max` rows of this shard. If `rows_max` is 0, only the count is needed.
     Part { rows_max: usize },
+}
+
+/// The arguments of [`Shard::history`].
+#[derive(Clone, Copy, Debug)]
+pub struct HistoryRead<'a> {
+    pub from: VersionId,
+    /// The last revision, inclusive.
+    pub through: Revision,
+    /// Whether the events include previous values.
+    pub previous: bool,
+    /// The revision that the caller has pinned. Previous values are readable from that revision on,
+    /// even if it is compacted.
+    pub pinned: Revision,
+    /// An excerpt counts as its whole event.
+    pub limits: ReadLimits,
+    pub encode: &'a Encode,
 }
 
 /// The history of a range in one shard.
@@ -244,7 +260,7 @@ impl Shard {
         self.sampler.record(&slice.keys.start);
         let mut reply = match &slice.output {
             SliceOutput::Length => self.slice_by_key(slice, false),
-            SliceOutput::Encoded => self.slice_by_key(slice, true),
+            SliceOutput::Encoded | SliceOutput::Excerpt(_) => self.slice_by_key(slice, true),
             SliceOutput::Sorted(between) => self.slice_sorted(slice, between),
         };
         reply.next = reply.next.or_else(|| slice.keys.end.clone());
@@ -260,6 +276,7 @@ impl Shard {
     /// also returns the encoded rows.
     fn slice_by_key(&self, slice: &Slice, encodes: bool) -> SliceReply {
         let mut reply = SliceReply::default();
+        let mut unfinished_key = None;
         let keys_max = ReadLimits::RANGE.keys;
         let next = self.store.scan_some(&slice.keys, slice.at, keys_max, &mut |version| {
             reply.keys += 1;
@@ -268,7 +285,23 @@ impl Shard {
                 if reply.rows <= slice.rows_max {
                     let version = txn::visible_row(&slice.request, version);
                     let len = version.kv_len();
+                    let before_bytes = reply.bytes as usize;
                     reply.bytes += field_bytes(len);
+                    if let SliceOutput::Excerpt(wanted) = &slice.output
+                        && let room = wanted.len().min(LARGE_ROW_BYTES) - before_bytes
+                        && let row_bytes = field_bytes(len) as usize
+                        && (wanted.start > 0 || row_bytes >= room)
+                    {
+                        let part = wanted.start..row_bytes.min(wanted.start + room);
+                        reply.unfinished = part.end..row_bytes;
+                        reply.kvs.reserve(part.len());
+                        Excerpt::new(&self.store, part, &mut reply.kvs).put_field(KVS_TAG, version);
+                        if !reply.unfinished.is_empty() {
+                            reply.rows -= 1;
+                            unfinished_key = Some(version.key.to_vec());
+                        }
+                        return false;
+                    }
                     if encodes {
                         if len > LARGE_ROW_BYTES && !slice.allows_large_rows {
                             reply.has_large_row = true;
@@ -283,7 +316,7 @@ impl Shard {
             // Without encoding, the scan continues in order to count the remaining rows.
             !(encodes && is_full)
         });
-        SliceReply { next, cost_bytes: reply.kvs.len(), ..reply }
+        SliceReply { next: unfinished_key.or(next), cost_bytes: reply.kvs.len(), ..reply }
     }
 
     /// Scans the next keys for a request with a sort order. Of the rows that sort strictly between
@@ -326,28 +359,20 @@ impl Shard {
         SliceReply { next, sorted: sorted.collect(), ..reply }
     }
 
-    /// Returns the events in `range` from version `from` through revision `through`, up to about
-    /// `limits`. These limits split a revision across replies only if it has very many events or
-    /// bytes. The read also stops after `SKIPPED_MAX` versions outside `range`.
-    ///
-    /// If `previous` is set, the events include previous values. `pinned` is the revision that the
-    /// caller has pinned. Previous values are readable from that revision on, even if it is
-    /// compacted.
-    pub fn history(
-        &self,
-        range: &KeyRange,
-        from: VersionId,
-        through: Revision,
-        previous: bool,
-        pinned: Revision,
-        limits: ReadLimits,
-    ) -> HistoryReply {
+    /// Returns the events in `range`, up to about the read's limits. These split a revision across
+    /// replies only if it has very many events or bytes. The read also stops after `SKIPPED_MAX`
+    /// versions outside `range`.
+    pub fn history(&self, range: &KeyRange, read: HistoryRead<'_>) -> HistoryReply {
+        let HistoryRead { from, through, previous, pinned, limits, encode } = read;
         let mut events: Vec<Event> = Vec::new();
         let mut count = 0;
         let mut bytes = 0;
         let mut revision_events = 0;
         let mut revision = from.0;
         let next = self.store.history_some(range, from, through, SKIPPED_MAX, &mut |version| {
+            if matches!(encode, Encode::Excerpt(_)) && version.id() != from {
+                return false;
+            }
             if version.modified != revision {
                 revision = version.modified;
                 revision_events = 0;
@@ -359,10 +384,10 @@ impl Shard {
             if is_large || (is_full && revision_events == 0) {
                 return false;
             }
-            let (event, event_bytes) = self.past_event(version, previous, pinned);
+            let (event, event_bytes) = self.past_event(version, previous, pinned, encode);
             count += 1;
             revision_events += 1;
-            bytes += event.as_ref().map_or(event_bytes + size_of::<Event>(), Event::bytes);
+            bytes += event_bytes + size_of::<Event>();
             events.extend(event);
             true
         });

@@ -85,8 +85,18 @@ impl ValueCache {
         self.0.peek(&value.id())
     }
 
+    /// A lookup that waits for the lock, and counts as a use.
+    pub(super) fn get_blocking(&self, id: ValueId) -> Option<Arc<[u8]>> {
+        self.0.get(&id)
+    }
+
     pub(super) fn insert(&self, value: &StoredValue, bytes: Arc<[u8]>) {
-        self.0.insert(value.id(), bytes);
+        self.insert_as(value.id(), bytes);
+    }
+
+    /// Does nothing if `bytes` exceed a partition's capacity.
+    pub(super) fn insert_as(&self, id: ValueId, bytes: Arc<[u8]>) {
+        self.0.insert(id, bytes);
     }
 
     pub(super) fn remove(&self, value: &StoredValue) {

@@ -1,14 +1,16 @@
 //! Encodes a version as an `mvccpb.KeyValue` straight from the store, so that the value is copied
-//! only once. All methods except `kv_len` and `value_len` panic if the value is not loaded.
+//! only once. Its methods except `kv_len` and `value_len` panic if the value is not loaded.
 //!
 //! `put_value` and `value_len` are named for the value in etcd's backend, which is a whole
 //! `KeyValue` message. Everywhere else, "value" means the value that the client has put.
 
-use bytes::BufMut;
+use std::ops::Range;
+
+use bytes::{BufMut, BytesMut};
 use cored_proto::mvccpb::KeyValue;
 use prost::encoding::encoded_len_varint;
 
-use super::VersionRef;
+use super::{Store, VersionRef};
 use crate::types::Revision;
 
 /// Field tags of `mvccpb.KeyValue`: `field number << 3 | wire type`, where type 0 is a varint and 2
@@ -88,6 +90,67 @@ impl VersionRef<'_> {
     fn as_stored(&self) -> Self {
         let modified = if self.is_tombstone() { Revision::ZERO } else { self.modified };
         VersionRef { modified, ..*self }
+    }
+}
+
+/// Encodes only some bytes of a message, and reads only the parts of values that are among them. As with
+/// any read, the result is incomplete if the store has [missed](Store::has_missed) a value.
+pub struct Excerpt<'a> {
+    store: &'a Store,
+    wanted: Range<usize>,
+    /// The length of the message so far.
+    len_bytes: usize,
+    out: &'a mut BytesMut,
+}
+
+impl<'a> Excerpt<'a> {
+    /// Starts a message whose bytes `wanted` are appended to `out`.
+    pub fn new(store: &'a Store, wanted: Range<usize>, out: &'a mut BytesMut) -> Excerpt<'a> {
+        Excerpt { store, wanted, len_bytes: 0, out }
+    }
+
+    pub(crate) fn put_slice(&mut self, bytes: &[u8]) {
+        let part = self.advance(bytes.len());
+        self.out.extend_from_slice(&bytes[part]);
+    }
+
+    /// Adds the start of a length-delimited field.
+    pub(crate) fn put_length(&mut self, tag: u8, len: usize) {
+        let mut fields = FieldBuffer::default();
+        fields.length(tag, len);
+        self.put_slice(&fields.bytes[..fields.len]);
+    }
+
+    /// Adds what [`VersionRef::put_field`] writes. The value need not be loaded.
+    pub fn put_field(&mut self, tag: u8, version: VersionRef<'_>) {
+        self.put_length(tag, version.kv_len());
+        if !version.key.is_empty() {
+            self.put_length(KEY, version.key.len());
+            self.put_slice(version.key);
+        }
+        self.put_number(CREATE, version.create.0);
+        self.put_number(MODIFIED, version.modified.0);
+        self.put_number(VERSION, version.version);
+        if !version.value.is_empty() {
+            self.put_length(VALUE, version.value.len());
+            let part = self.advance(version.value.len());
+            self.store.read_part(version, part, self.out);
+        }
+        self.put_number(LEASE, version.lease.0);
+    }
+
+    fn put_number(&mut self, tag: u8, n: i64) {
+        let mut fields = FieldBuffer::default();
+        fields.number(tag, n);
+        self.put_slice(&fields.bytes[..fields.len]);
+    }
+
+    /// Adds `len` bytes to the message, and returns which of them are wanted.
+    fn advance(&mut self, len: usize) -> Range<usize> {
+        let start = self.len_bytes;
+        self.len_bytes += len;
+        let within = |offset: usize| offset.saturating_sub(start).min(len);
+        within(self.wanted.start)..within(self.wanted.end)
     }
 }
 

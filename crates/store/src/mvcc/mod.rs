@@ -29,6 +29,7 @@ pub mod checkpoint;
 mod compact;
 mod count;
 mod encode;
+mod extents;
 mod freeze;
 mod hash;
 mod hidden_bytes;
@@ -55,6 +56,7 @@ mod value_reads;
 mod version;
 
 pub use cache::ValueCache;
+pub use encode::Excerpt;
 pub use freeze::ReplacedLayers;
 pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};
 pub use known_counts::KeySetRevision;

@@ -29,6 +29,13 @@ impl StoredValue {
         let (revision, sub) = self.version;
         ValueId(revision.0, u64::from(sub) << 32 | u64::from(self.place.crc))
     }
+
+    /// The ID of one of the value's [extents](super::extents). It differs from that of any value,
+    /// because its revision is negative.
+    pub(super) fn extent_id(&self, number: usize) -> ValueId {
+        let ValueId(revision, rest) = self.id();
+        ValueId(!revision, rest ^ number as u64)
+    }
 }
 
 impl<'a> VersionRef<'a> {

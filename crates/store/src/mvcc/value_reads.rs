@@ -19,12 +19,15 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use elsa::FrozenMap;
 use foldhash::fast::FixedState;
 
 use super::checkpoint::{Checkpoint, ReadError};
+use super::extents::{EXTENT_BYTES, Extents};
 use super::stored_value::{StoredValue, ValueId};
 use super::{Store, VersionRef};
 
@@ -84,6 +87,8 @@ pub struct ValueRead {
     checkpoint: Arc<Checkpoint>,
     /// In file order.
     values: Vec<StoredValue>,
+    /// A read for a part of a value has these instead of `values`.
+    extents: Option<Extents>,
     /// Whether the values are added to the cache.
     pub fills_cache: bool,
 }
@@ -91,6 +96,9 @@ pub struct ValueRead {
 impl ValueRead {
     /// The size of the values.
     pub fn bytes(&self) -> u64 {
+        if let Some(extents) = &self.extents {
+            return extents.part().len() as u64;
+        }
         self.values.iter().map(|value| u64::from(value.place.len)).sum()
     }
 
@@ -109,6 +117,9 @@ impl ValueRead {
     pub fn run(self) -> Result<HeldValues, ReadError> {
         let mut reader = self.checkpoint.reader();
         let mut held = HeldValues::default();
+        if let Some(extents) = &self.extents {
+            extents.read(&self.checkpoint, |id, bytes| drop(held.0.insert(id, bytes)))?;
+        }
         reader.expect(&self.values);
         for value in &self.values {
             let bytes: Arc<[u8]> = reader.read(value)?[..].into();
@@ -126,6 +137,7 @@ impl ValueRead {
 pub(super) struct Attempt {
     held: FrozenMap<ValueId, Arc<[u8]>, FixedState>,
     missing: RefCell<Vec<StoredValue>>,
+    missing_extents: RefCell<Vec<Extents>>,
     missing_bytes: Cell<usize>,
     /// Whether `held` or `missing` may have entries.
     is_used: Cell<bool>,
@@ -178,6 +190,47 @@ impl Store {
         let Some(value) = version.stored() else { return Some(read(version)) };
         let bytes = self.checkpoint.get()?.cache().get(value.id())?;
         Some(read(version.with_value(&bytes)))
+    }
+
+    /// Appends the bytes `part` of the value of `version` to `out`, at a cost in proportion to `part`.
+    /// If they are only on the disk, notes them as missing.
+    pub(super) fn read_part(
+        &self,
+        version: VersionRef<'_>,
+        part: Range<usize>,
+        out: &mut BytesMut,
+    ) {
+        if part.is_empty() {
+            return;
+        }
+        let needs_most = 2 * part.len().max(EXTENT_BYTES) >= version.value.len();
+        let value = match version.stored() {
+            Some(value) if !needs_most => value,
+            _ => {
+                self.read_with(version, |loaded| {
+                    out.extend_from_slice(&loaded.value.bytes()[part])
+                });
+                return;
+            }
+        };
+        let attempt = &self.attempt;
+        let checkpoint = self.checkpoint.get().expect("stored values belong to the checkpoint");
+        if let Some(whole) = checkpoint.cache().get(value.id()) {
+            attempt.cache_hits.update(|hits| hits + 1);
+            return out.extend_from_slice(&whole[part]);
+        }
+        attempt.is_used.set(true);
+        let extents = Extents::covering(value, &part);
+        for number in extents.numbers.clone() {
+            let Some(extent) = attempt.held.get(&value.extent_id(number)) else {
+                attempt.missing_bytes.update(|bytes| bytes + extents.part().len());
+                attempt.cache_misses.update(|misses| misses + 1);
+                return attempt.missing_extents.borrow_mut().push(extents);
+            };
+            let start = number * EXTENT_BYTES;
+            let end = extent.len().min(part.end - start);
+            out.extend_from_slice(&extent[part.start.saturating_sub(start)..end]);
+        }
     }
 
     /// Looks for `value` in the cache, and notes it as missing if it is not there.
@@ -243,9 +296,18 @@ impl Store {
                 _ => reads.push(ValueRead {
                     checkpoint: Arc::clone(checkpoint),
                     values: vec![value],
+                    extents: None,
                     fills_cache: true,
                 }),
             }
+        }
+        for extents in self.attempt.missing_extents.take() {
+            reads.push(ValueRead {
+                checkpoint: Arc::clone(checkpoint),
+                values: Vec::new(),
+                extents: Some(extents),
+                fills_cache: true,
+            });
         }
         if reads.is_empty() {
             return None;

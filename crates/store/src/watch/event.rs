@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use crate::mvcc::{Value, VersionId, VersionRef};
+use crate::mvcc::{Excerpt, Store, Value, VersionId, VersionRef};
 use crate::types::Revision;
 
 /// `WatchResponse.events`: field 11, length-delimited.
@@ -19,6 +19,15 @@ const PREV_KV_TAG: u8 = 3 << 3 | 2;
 /// The sub-revisions that mark an [`Event::placeholder`] and an [`Event::overflow`].
 const PLACEHOLDER_SUB: u32 = u32::MAX;
 const OVERFLOW_SUB: u32 = u32::MAX - 1;
+
+/// How much of its events a history read encodes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Encode {
+    /// The events of up to this many bytes. A larger one is an empty [excerpt](Event::excerpt).
+    UpTo(usize),
+    /// These bytes of the event at which the read starts, and no other event.
+    Excerpt(Range<usize>),
+}
 
 /// A change to one key. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,15 +43,53 @@ pub struct Event {
     /// holds `prev_kv`, if any. The event without `prev_kv` is therefore a prefix.
     body: Bytes,
     plain_bytes: u32,
+    /// Whether this is an [excerpt](Event::excerpt). Then `body` has its bytes, and `plain_bytes` is
+    /// the length of the whole `mvccpb.Event`.
+    is_excerpt: bool,
 }
 
 impl Event {
     /// A put. `before` is the live version that it replaced, if any watcher needs it.
     pub fn put(version: &VersionRef<'_>, before: Option<&VersionRef<'_>>) -> Event {
-        // A put that creates its key (`create == modified`) has no `prev_kv`. As in etcd, that
-        // includes a key that one transaction deletes and puts again.
-        let before = if version.create < version.modified { before } else { None };
+        let before = if has_previous(version) { before } else { None };
         Event::new(version, false, before)
+    }
+
+    /// Only the bytes `wanted` of what [`Event::put_field`] would write for a put or a tombstone, and
+    /// the length of all of it. Reads only those parts of the values, which need not be loaded.
+    pub fn excerpt(
+        store: &Store,
+        version: VersionRef<'_>,
+        before: Option<VersionRef<'_>>,
+        wanted: Range<usize>,
+    ) -> Event {
+        let delete = version.is_tombstone();
+        let version = if delete { tombstone(version.key, version.id()) } else { version };
+        let before = if has_previous(&version) { before } else { None };
+        let type_field: &[u8] = if delete { &TYPE_DELETE } else { &[] };
+        let before_bytes = before.map_or(0, |before| field_len(before.kv_len()));
+        let len_bytes = type_field.len() + field_len(version.kv_len()) + before_bytes;
+        let mut body = BytesMut::with_capacity(wanted.len().min(field_len(len_bytes)));
+        let mut excerpt = Excerpt::new(store, wanted, &mut body);
+        excerpt.put_length(EVENTS_TAG, len_bytes);
+        excerpt.put_slice(type_field);
+        excerpt.put_field(KV_TAG, version);
+        if let Some(before) = before {
+            excerpt.put_field(PREV_KV_TAG, before);
+        }
+        Event {
+            revision: version.modified,
+            sub: version.sub,
+            delete,
+            lacks_previous: false,
+            body: body.freeze(),
+            plain_bytes: u32::try_from(len_bytes).expect("keys and values are bounded"),
+            is_excerpt: true,
+        }
+    }
+
+    pub fn is_excerpt(&self) -> bool {
+        self.is_excerpt
     }
 
     /// A deletion. `before` is the key's last live version, if any watcher needs it.
@@ -52,17 +99,7 @@ impl Event {
         sub: u32,
         before: Option<&VersionRef<'_>>,
     ) -> Event {
-        // In etcd's delete event, `kv` has only the key and the mod revision.
-        let tombstone = VersionRef {
-            key,
-            value: Value::EMPTY,
-            create: Revision::ZERO,
-            modified: revision,
-            sub,
-            version: 0,
-            lease: crate::types::LeaseId::NONE,
-        };
-        Event::new(&tombstone, true, before)
+        Event::new(&tombstone(key, (revision, sub)), true, before)
     }
 
     /// Stands in for a large revision's events, which watchers read from the history (R12). It
@@ -75,6 +112,7 @@ impl Event {
             lacks_previous: false,
             body: Bytes::new(),
             plain_bytes: 0,
+            is_excerpt: false,
         }
     }
 
@@ -112,6 +150,7 @@ impl Event {
             lacks_previous: false,
             body: body.freeze(),
             plain_bytes: u32::try_from(plain_bytes).expect("keys and values are bounded"),
+            is_excerpt: false,
         }
     }
 
@@ -130,7 +169,8 @@ impl Event {
 
     /// The event's encoded length as a `WatchResponse` field.
     pub fn field_len(&self, previous: bool) -> usize {
-        field_len(self.encoded(previous).len())
+        let plain_bytes = self.plain_bytes as usize;
+        field_len(if previous && !self.is_excerpt { self.body.len() } else { plain_bytes })
     }
 
     /// Writes the event as a `WatchResponse` field, including any `prev_kv` if `previous` is set.
@@ -143,8 +183,12 @@ impl Event {
         out.put_slice(encoded);
     }
 
-    /// Writes only these bytes of what [`Event::put_field`] writes.
+    /// Writes only these bytes of what [`Event::put_field`] writes. An excerpt must start where `part`
+    /// does, and writes no more than it has.
     pub(super) fn put_field_part(&self, out: &mut BytesMut, previous: bool, part: Range<usize>) {
+        if self.is_excerpt {
+            return out.put_slice(&self.body[..part.len().min(self.body.len())]);
+        }
         let encoded = self.encoded(previous);
         let mut start = [EVENTS_TAG; 11];
         encode_varint(encoded.len() as u64, &mut &mut start[1..]);
@@ -154,7 +198,28 @@ impl Event {
     }
 
     fn encoded(&self, previous: bool) -> &[u8] {
+        debug_assert!(!self.is_excerpt, "an excerpt is sent as a whole event");
         if previous { &self.body } else { &self.body[..self.plain_bytes as usize] }
+    }
+}
+
+/// A put that creates its key (`create == modified`) has no `prev_kv`. As in etcd, that includes a key
+/// that one transaction deletes and puts again.
+#[inline]
+fn has_previous(version: &VersionRef<'_>) -> bool {
+    version.create < version.modified
+}
+
+/// The `kv` of a deletion. In etcd, it has only the key and the mod revision.
+fn tombstone(key: &[u8], (modified, sub): VersionId) -> VersionRef<'_> {
+    VersionRef {
+        key,
+        value: Value::EMPTY,
+        create: Revision::ZERO,
+        modified,
+        sub,
+        version: 0,
+        lease: crate::types::LeaseId::NONE,
     }
 }
 
@@ -207,6 +272,29 @@ mod tests {
         assert_eq!(decoded(&event, false).prev_kv, None, "not requested");
         assert!(!Event::put(&now, None).has_previous());
         assert!(!Event::put(&version(b"new", 10, 1, 0), Some(&before)).has_previous());
+    }
+
+    #[test]
+    fn an_excerpt_has_the_bytes_and_the_length_of_its_event() {
+        let store = Store::default();
+        let before = version(b"old", 6, 1, 5);
+        let deleted = VersionRef { version: 0, ..version(b"", 7, 0, 0) };
+        for now in [version(&[7; 130], 7, 2, -1), version(b"", 7, 1, 0), deleted] {
+            let event = match now.version {
+                0 => Event::delete(now.key, now.modified, now.sub, Some(&before)),
+                _ => Event::put(&now, Some(&before)),
+            };
+            let mut whole = BytesMut::new();
+            event.put_field(&mut whole, true);
+            for start in 0..whole.len() {
+                for len in [0, 1, 7, 1000] {
+                    let excerpt = Event::excerpt(&store, now, Some(before), start..start + len);
+                    assert_eq!(excerpt.body, whole[start..whole.len().min(start + len)]);
+                    assert_eq!((excerpt.id(), excerpt.delete), (event.id(), event.delete));
+                    assert_eq!(excerpt.field_len(true), whole.len());
+                }
+            }
+        }
     }
 
     #[test]

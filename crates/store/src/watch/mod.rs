@@ -21,7 +21,7 @@ mod slots;
 mod transfer;
 mod watcher;
 
-pub use event::Event;
+pub use event::{Encode, Event};
 pub use hub::{Action, Counts, Hub, HubConfig, Now, SuspendedStream};
 pub use outflow::Connection;
 pub use registry::{MovedWatchers, Registry};

@@ -3,11 +3,14 @@
 //! A client gets a revision in one message, or in fragments with nothing in between, and a message
 //! starts with its length. So the events of each message are read twice: once to measure them, and
 //! once to send them as the client receives them. Between two reads, the transfer is only a cursor.
+//!
+//! Only the bytes that are sent are encoded. To measure an event, a read returns just its length. An
+//! event that exceeds a read is read in [excerpts](Event::excerpt), one for each part.
 
 use bytes::BytesMut;
 
 use super::response::EncodedHeader;
-use super::{Event, Part, StreamError};
+use super::{Encode, Event, Part, StreamError};
 
 /// A revision on its way to one watcher. The stream's other watchers wait meanwhile.
 #[derive(Debug)]
@@ -38,12 +41,26 @@ pub(super) struct Message {
     sent_bytes: usize,
     /// The part of the event at `Transfer::next_sub` that has been sent.
     event_sent_bytes: usize,
+    /// Whether that event is too large to be read whole.
+    needs_excerpt: bool,
 }
 
 impl Transfer {
     /// Whether its next read is for events that are sent, and should therefore fit in the window.
     pub(super) fn is_sending(&self) -> bool {
         self.message.is_measured
+    }
+
+    /// What its next read must encode, if that may return `bytes_max`.
+    pub(super) fn next_read(&self, bytes_max: usize) -> Encode {
+        let Message { is_measured, needs_excerpt, event_sent_bytes, .. } = self.message;
+        if !is_measured {
+            Encode::UpTo(0)
+        } else if needs_excerpt {
+            Encode::Excerpt(event_sent_bytes..event_sent_bytes + bytes_max)
+        } else {
+            Encode::UpTo(bytes_max)
+        }
     }
 
     /// Adds `events` to the message until it is full. `rest` is where the revision continues after
@@ -84,18 +101,26 @@ impl Transfer {
         if offset == 0 {
             self.header.begin(self.watch_id, is_fragment, &mut out);
         }
+        let header_bytes = out.len();
         let mut next_sub = rest;
         for event in events.iter().take_while(|it| message.end_sub.is_none_or(|end| it.sub < end)) {
             let field_bytes = event.field_len(self.wants_previous);
             let start = message.event_sent_bytes.min(field_bytes);
-            let end = field_bytes.min(start + room.saturating_sub(out.len()));
-            event.put_field_part(&mut out, self.wants_previous, start..end);
+            let before_bytes = out.len();
+            let end_max = field_bytes.min(start + room.saturating_sub(before_bytes - header_bytes));
+            event.put_field_part(&mut out, self.wants_previous, start..end_max);
+            let end = start + out.len() - before_bytes;
+            message.needs_excerpt = event.is_excerpt() && end < field_bytes;
             if end < field_bytes {
                 message.event_sent_bytes = end;
                 next_sub = Some(event.sub);
                 break;
             }
             message.event_sent_bytes = 0;
+        }
+        if out.len() == header_bytes {
+            // The header waits for an event. If that cannot be read, the client has no part of a message.
+            out.clear();
         }
         message.sent_bytes += out.len();
         let unsent = next_sub.filter(|next| message.end_sub.is_none_or(|end| *next < end));

@@ -12,7 +12,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::ForbiddenKeys;
 use cored_store::mvcc::{KeySetRevision, VersionId};
 use cored_store::types::{KeyRange, LaneId, LeaseId, Revision};
-use cored_store::watch::WatcherId;
+use cored_store::watch::{Encode, WatcherId};
 
 use super::Origin;
 use crate::engine::stats::CoreStats;
@@ -78,6 +78,7 @@ pub enum ShardRead {
         previous: bool,
         /// Soft limit on the size of the reply.
         max_bytes: usize,
+        encode: Encode,
         /// Allows reading the pinned revision and all later ones, even if they are compacted.
         pin: Option<Pin>,
     },

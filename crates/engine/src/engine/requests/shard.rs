@@ -11,6 +11,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::probe::{probe, probe_if};
 use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
+use cored_store::watch::{Encode, Event};
 
 use super::writes::{KeyLocation, ranges_of};
 use crate::engine::core::lane::LatchWaiter;
@@ -23,7 +24,7 @@ use crate::engine::turn::{Effects, WaitCause};
 use crate::order::Pin;
 use crate::request::{Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, Slice};
 use crate::route::Claim;
-use crate::shard::{Coverage, RangeTooLarge, Rows};
+use crate::shard::{Coverage, HistoryRead, RangeTooLarge, Rows};
 
 /// Maximum history that one shard returns when a watcher registers. If there is more, the watcher
 /// reads it first and then registers again.
@@ -173,9 +174,10 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
         ShardRead::History { from, ref pin, .. } if is_gone(from.0, pin) => {
             ShardReadReply::Compacted(compacted)
         }
-        ShardRead::History { from, through, previous, max_bytes, ref pin } => {
+        ShardRead::History { from, through, previous, max_bytes, ref encode, ref pin } => {
             let limits = ReadLimits { keys: events_max, bytes: max_bytes };
-            let history = shard.history(range, from, through, previous, pinned(pin), limits);
+            let read = HistoryRead { from, through, previous, pinned: pinned(pin), limits, encode };
+            let history = shard.history(range, read);
             // A read that stops before `through` has hit a limit. Charge it a whole turn's budget,
             // even if it only skipped versions and found no events.
             let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
@@ -192,12 +194,15 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
             // watermark beforehand, so all of those must fit in this reply, or it could never
             // register.
             let limits = ReadLimits { keys: 8 * events_max, bytes: REGISTER_BYTES_MAX };
-            let history = shard.history(range, from, through, previous, pinned(pin), limits);
+            let encode = &Encode::UpTo(REGISTER_BYTES_MAX);
+            let read = HistoryRead { from, through, previous, pinned: pinned(pin), limits, encode };
+            let history = shard.history(range, read);
             core.turn.meter.spend(history.events.len(), 0);
             // The registration fails if the read stopped at a limit, or if it lacked values.
             // Waiting for the values would not help, because newer writes may need further values
             // by then.
-            if history.next.0 <= through || shard.store().has_missed() {
+            let is_cut = history.next.0 <= through || history.events.iter().any(Event::is_excerpt);
+            if is_cut || shard.store().has_missed() {
                 probe("a watcher is too far behind to register");
                 return ShardReadReply::TooFar;
             }

@@ -28,7 +28,7 @@ fn versions(node: &Node) -> usize {
     lanes.map(|state| state.shard.store().versions()).sum()
 }
 
-fn watch(node: &mut Node, stream: u64, create: pb::WatchCreateRequest) {
+pub(super) fn watch(node: &mut Node, stream: u64, create: pb::WatchCreateRequest) {
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let inputs =
         [WatchInput::Open(Connection::new(stream, stream, None)), WatchInput::Request(request)];

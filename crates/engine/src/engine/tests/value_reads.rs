@@ -4,6 +4,7 @@ use cored_store::format_version::Release;
 use pb::compare::{CompareTarget, TargetUnion};
 
 use super::*;
+use crate::request::{Slice, SliceOutput};
 
 fn value(key: &str) -> String {
     format!("{key:200}")
@@ -238,4 +239,95 @@ fn a_transaction_may_compare_more_values_than_it_can_hold() {
     assert!(!node.replies.contains_key(&blocked), "the transaction holds latches");
     let ReplyBody::Txn(txn) = node.resume(id).body else { panic!("a txn") };
     assert!(txn.succeeded && node.replies.contains_key(&blocked));
+}
+
+const LARGE_BYTES: usize = 2_500_000;
+
+/// The value of `key` in `round`. No two of its parts are equal.
+fn large_value(key: &str, round: usize) -> Bytes {
+    (0..LARGE_BYTES / 1000).map(|n| format!("{key}{round}{n:998}")).collect::<String>().into()
+}
+
+/// A node whose shards have large values on the disk. Each of two revisions has written all `keys`.
+fn with_large_values(keys: &[&str]) -> (Node, i64) {
+    let mut node = stored(&[]);
+    let mut revision = 0;
+    for round in 0..2 {
+        let put = |key: &&str| {
+            let value = large_value(key, round);
+            let put = pb::PutRequest { key: key.to_string().into(), value, ..Default::default() };
+            pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+        };
+        let txn = pb::TxnRequest { success: keys.iter().map(put).collect(), ..Default::default() };
+        revision = node.call(0, Request::Txn(txn)).expect("written").revision.0;
+    }
+    node.send(0, Request::Checkpoint);
+    node.settle();
+    node.finish_build();
+    (node, revision)
+}
+
+impl Node {
+    /// Carries out all reads, and returns their size. Without a cache, that is all that was encoded.
+    fn read_all(&mut self) -> usize {
+        let mut bytes = 0;
+        while let Some((_, _, read)) = self.reads.front() {
+            bytes += read.bytes() as usize;
+            self.read_next();
+        }
+        bytes
+    }
+}
+
+#[test]
+fn a_watcher_of_large_events_reads_about_what_it_is_sent() {
+    let keys = ["a", "x", "b"];
+    let (mut node, start_revision) = with_large_values(&keys);
+    for (stream, (prev_kv, fragment)) in (0..).zip([(true, false), (true, true), (false, false)]) {
+        let pb::RangeRequest { key, range_end, .. } = everything();
+        let create = pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            prev_kv,
+            fragment,
+            ..<_>::default()
+        };
+        node.watch.clear();
+        large_revisions::watch(&mut node, stream, create);
+        let read_bytes = node.read_all();
+        let events = Vec::from_iter(node.watch.iter().flat_map(|(_, response)| &response.events));
+        assert_eq!(events.len(), keys.len());
+        for (event, key) in events.into_iter().zip(keys) {
+            assert!(event.kv.as_ref().expect("a key").value == large_value(key, 1));
+            let previous = event.prev_kv.as_ref().map(|kv| kv.value.clone());
+            assert!(previous == prev_kv.then(|| large_value(key, 0)));
+        }
+        let sent_bytes = keys.len() * LARGE_BYTES * if prev_kv { 2 } else { 1 };
+        assert!(read_bytes < sent_bytes / 4 * 5, "{read_bytes} were read for {sent_bytes}");
+    }
+}
+
+#[test]
+fn a_large_row_that_is_sent_in_parts_is_read_about_once() {
+    let (mut node, _) = with_large_values(&["a"]);
+    let reply = node.call(0, range("a", "")).expect("it needs no value yet");
+    let ReplyBody::LargeRange(large) = reply.body else { panic!("not a large range") };
+    let mut kvs = Vec::new();
+    let mut read_bytes = 0;
+    loop {
+        let output = SliceOutput::Excerpt(kvs.len()..kvs.len() + 200_000);
+        let slice = Slice { output, ..large.slice(KeyRange::single(b"a")) };
+        let id = node.park(Request::Slice(Box::new(slice)));
+        read_bytes += node.read_all();
+        let ReplyBody::Slice(sliced) = node.resume(id).body else { panic!("not a slice") };
+        kvs.extend_from_slice(&sliced.kvs);
+        if sliced.unfinished.is_empty() {
+            break;
+        }
+        assert_eq!((sliced.rows, sliced.next.as_deref()), (0, Some(&b"a"[..])));
+    }
+    let response = pb::RangeResponse::decode(&kvs[..]).expect("well encoded");
+    assert!(response.kvs[0].value == large_value("a", 1));
+    assert!(read_bytes < LARGE_BYTES / 4 * 5, "{read_bytes}");
 }

@@ -292,6 +292,16 @@ impl Checkpoint {
         (*file, part.start.saturating_add(place.offset)..part.start.saturating_add(place.end()))
     }
 
+    /// Reads the bytes `part` of the value at `place`. The caller must verify them.
+    pub(in crate::mvcc) fn read_unverified(
+        &self,
+        place: Place,
+        part: Range<usize>,
+    ) -> Result<Bytes, ReadError> {
+        let (file, Range { start, .. }) = self.locate(place);
+        files::read(&*self.files[&file], file, start + part.start as u64..start + part.end as u64)
+    }
+
     /// Finds and verifies a value in `file`, which is the entire contents of the value's file.
     pub fn value_in<'a>(
         &self,

@@ -158,6 +158,11 @@ impl Disk {
         self.files.values().map(|file| file.reads.swap(0, Relaxed)).sum()
     }
 
+    /// The bytes that were read since the last call.
+    pub fn take_read_bytes(&self) -> usize {
+        self.files.values().map(|file| file.read_bytes.swap(0, Relaxed)).sum()
+    }
+
     /// Returns the offset of `bytes`.
     fn write(&mut self, segment: Option<u32>, bytes: &[u8], alignment: usize) -> u64 {
         let file = self.files.entry(FileId { checkpoint: self.checkpoint, segment }).or_default();
@@ -198,6 +203,7 @@ impl Sink for Disk {
 struct File {
     bytes: Mutex<Vec<u8>>,
     reads: AtomicUsize,
+    read_bytes: AtomicUsize,
 }
 
 impl CheckpointFile for File {
@@ -207,6 +213,7 @@ impl CheckpointFile for File {
 
     fn read(&self, part: Range<u64>) -> io::Result<Bytes> {
         self.reads.fetch_add(1, Relaxed);
+        self.read_bytes.fetch_add((part.end - part.start) as usize, Relaxed);
         self.bytes.lock().unwrap().read(part)
     }
 }

@@ -1,7 +1,9 @@
 //! Tests of values in segments: how they are written, cleaned, read and repaired.
 
 use std::mem::take;
+use std::ops::Range;
 
+use bytes::BytesMut;
 use cored_random::Random;
 
 use super::transcripts::NONE;
@@ -76,6 +78,26 @@ impl Member {
         loop {
             let found = self.store.read_value(self.latest(key)).map(|it| it.value.bytes().to_vec());
             let Some(mut missing) = self.store.end_attempt() else { return Ok(found.unwrap()) };
+            self.store.hold(missing.reads.remove(0).run()?);
+        }
+    }
+
+    /// Has only key 0, whose large value is on the disk. Also returns that value.
+    fn with_large_value(cache_bytes: u64) -> (Member, Vec<u8>) {
+        let large = Vec::from_iter((0..250_001_u32).flat_map(u32::to_le_bytes));
+        let mut member = Member::new(cache_bytes, []);
+        member.store.put((Revision(1), 0), &[0, 0], &large, NONE);
+        member.checkpoint();
+        member.checkpoints.disk.take_read_bytes();
+        (member, large)
+    }
+
+    /// Like [`Member::get`], for a part of the value of key 0.
+    fn get_part(&mut self, part: Range<usize>) -> Result<BytesMut, ReadError> {
+        loop {
+            let mut found = BytesMut::new();
+            self.store.read_part(self.latest(0), part.clone(), &mut found);
+            let Some(mut missing) = self.store.end_attempt() else { return Ok(found) };
             self.store.hold(missing.reads.remove(0).run()?);
         }
     }
@@ -313,4 +335,30 @@ fn the_digest_does_not_depend_on_missing_values() {
         member.checkpoint();
         assert_eq!(digest(&mut member.store), (expected, true));
     }
+}
+
+#[test]
+fn the_parts_of_a_value_that_exceeds_the_cache_do_not_each_read_all_of_it() {
+    for part_bytes in [4000, 65_535, 300_000] {
+        let (mut member, large) = Member::with_large_value(200_000);
+        for (n, expected) in large.chunks(part_bytes).enumerate() {
+            let start = n * part_bytes;
+            assert!(member.get_part(start..start + expected.len()).expect("intact") == expected);
+        }
+        let read_bytes = member.checkpoints.disk.take_read_bytes();
+        assert!((large.len()..5 * large.len()).contains(&read_bytes), "{read_bytes}");
+    }
+}
+
+#[test]
+fn a_part_of_a_value_is_verified_even_after_the_whole_was_intact() {
+    let (mut member, large) = Member::with_large_value(200_000);
+    assert_eq!(member.get_part(0..10).expect("intact"), large[..10]);
+    let stored = member.latest(0).stored().expect("in a file");
+    let (file, whole) = member.built().locate(stored.place);
+    member.checkpoints.disk.flip_bit(file, whole.start + 500_005);
+    assert!(matches!(member.get_part(500_000..500_010), Err(ReadError::Corrupt(_))));
+    assert!(member.built().needs_repair());
+    assert!(member.built().supply(&stored, large.clone().into()));
+    assert_eq!(member.get_part(500_000..500_010).expect("a copy"), large[500_000..500_010]);
 }

@@ -10,7 +10,7 @@ use crate::mvcc::VersionId;
 use crate::types::Revision;
 use crate::watch::transfer::Transfer;
 use crate::watch::watcher::{Phase, Stream, Watcher};
-use crate::watch::{Event, StreamError, StreamId, WatcherId};
+use crate::watch::{Encode, Event, StreamError, StreamId, WatcherId};
 
 /// The most watchers that share the events of one history read. The limit keeps a turn short,
 /// because encoding the events for each watcher takes about as long as the read itself.
@@ -141,7 +141,7 @@ impl Hub {
             }
             bytes += event.bytes();
             // The first revision may exceed the room, because that is cheaper than a transfer.
-            if bytes > if event.revision == from { limit } else { room } {
+            if event.is_excerpt() || bytes > if event.revision == from { limit } else { room } {
                 end = event.revision;
                 break;
             }
@@ -454,6 +454,10 @@ impl Hub {
         if transfer.as_ref().is_none_or(Transfer::is_sending) {
             max_bytes = max_bytes.min(outflow.room());
         }
+        let encode = match transfer {
+            Some(transfer) => transfer.next_read(max_bytes),
+            None => Encode::UpTo(outflow.limit()),
+        };
         out.push(Action::History {
             watcher: self.watcher_id(number),
             range: range.clone(),
@@ -461,6 +465,7 @@ impl Hub {
             through: if transfer.is_some() { next } else { Revision::MAX },
             prev_kv: wants.previous && transfer.as_ref().is_none_or(|it| it.has_previous),
             max_bytes,
+            encode,
             pin,
         });
     }

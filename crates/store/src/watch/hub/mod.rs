@@ -34,7 +34,7 @@ use super::response::EncodedHeader;
 use super::round_robin::RoundRobin;
 use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
-use super::{MatchedEvent, MessageRun, StreamError, StreamId, WatchInput, WatcherId};
+use super::{Encode, MatchedEvent, MessageRun, StreamError, StreamId, WatchInput, WatcherId};
 use crate::auth;
 use crate::mvcc::VersionId;
 use crate::tenants::WatcherQuota;
@@ -129,6 +129,7 @@ pub enum Action {
         through: Revision,
         prev_kv: bool,
         max_bytes: usize,
+        encode: Encode,
         /// As for [`Action::Register`].
         pin: Option<Pin>,
     },

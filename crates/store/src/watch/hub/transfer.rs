@@ -42,7 +42,6 @@ impl Hub {
         let transfer = stream.transfer.as_mut().expect("checked by the caller");
         events.retain(|event| event.revision == watcher.next && watcher.wants.accepts(event));
         if !transfer.message.is_measured {
-            let has_first_events = transfer.next_sub == transfer.message.first_sub;
             let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
             transfer.measure(&events, rest, watcher.wants.fragments.then_some(fragment_bytes));
             let Message { events_bytes, is_measured, .. } = transfer.message;
@@ -53,11 +52,8 @@ impl Hub {
                 // The watcher's filters have removed all events.
                 watcher.next = watcher.next.next();
                 stream.transfer = None;
-                return Ok(());
             }
-            if !is_measured || !has_first_events {
-                return Ok(());
-            }
+            return Ok(());
         }
         let room = stream.outflow.room().max(self.config.unread_bytes / 2);
         let first_sub = transfer.next_sub;
@@ -65,7 +61,7 @@ impl Hub {
         let sent =
             |event: &&Event| part.is_last || (first_sub..transfer.next_sub).contains(&event.sub);
         self.sent_events += events.iter().filter(sent).count() as u64;
-        transfer.has_begun = true;
+        transfer.has_begun |= !bytes.is_empty();
         if part.is_last {
             watcher.next = watcher.next.next();
             watcher.quiet = false;
