@@ -53,7 +53,7 @@ pub fn checkpoint(checkpoint: &StoredCheckpoint) -> String {
 
 pub fn log_writes(records: &[(LaneId, LogRecord)]) -> Vec<String> {
     let mut lines = Vec::new();
-    for (lane, record) in records {
+    for (lane, record) in records.iter().filter(|(_, record)| record.watermark().is_none()) {
         describe(*lane, record, |_, line| lines.push(format!("logs {line}")));
     }
     lines
