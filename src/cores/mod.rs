@@ -291,7 +291,6 @@ fn settings(shared: &Shared) -> Settings {
         leader: Arc::clone(shared.order.leader()),
         election: config.election,
         sleep: |duration| Box::pin(runtime::sleep(duration)),
-        quota_bytes: config.quota_bytes,
         usage: Arc::clone(shared.order.usage()),
         pins: Arc::clone(shared.order.pins()),
         min_lease_ttl_s: i64::try_from(least_ms.div_ceil(1000)).unwrap_or(i64::MAX),

@@ -26,7 +26,7 @@ pub(crate) fn metrics(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn
             revision: shared.order.watermark().0,
             auth_revision: queue.auth().map_or(0, |auth| auth.revision()),
             features: shared.config.features.clone(),
-            quota_bytes: shared.config.quota_bytes,
+            quota_bytes: shared.order.usage().quota_bytes(),
             limits: queue.tenants().report().iter().map(limit_use).collect(),
             extensive: shared.config.metrics_extensive,
             io: shared.io.names(),

@@ -9,7 +9,7 @@ use cored_disk::data_dir::DataDirectory;
 use cored_disk::disk_reserve::DiskReserve;
 use cored_disk::logs::Logs;
 use cored_engine::CoreMessage;
-use cored_engine::order::Order;
+use cored_engine::order::{Order, Quota};
 use cored_frontend::{FrontLimits, StartupServer};
 use cored_os::Clock;
 use cored_peer::CheckpointClient;
@@ -69,7 +69,8 @@ pub(super) fn assemble(recovered: Recovered) -> Result<Assembled, Failure> {
     let peer_tls = Arc::clone(&network.peer_tls);
     let peers = CheckpointClient::new(&members, lanes, peer_tls, peers::timeouts(config));
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
-    order.usage().set_quota(config.quota_bytes);
+    let quota = if config.scales_quota { Quota::Derived } else { Quota::Stated };
+    order.usage().set_own_quota(quota(config.quota_bytes));
     let uploads = checkpoints.sender(Arc::clone(&order));
     let governor = Governor::new(&checkpoints.settings().cache, config);
     let sender = prepared.events.sender.clone();
@@ -77,7 +78,7 @@ pub(super) fn assemble(recovered: Recovered) -> Result<Assembled, Failure> {
     let background =
         Background::start(checkpoints, reserve.clone(), peers, replaced, wake_cores(&meshes))
             .map_err(system("start the checkpoint thread"))?;
-    let (source, engine_requests) = standby::start(config, &plan)?;
+    let (source, engine_requests) = standby::start(config, &plan, order.usage())?;
     let limits = front_limits(&prepared, &network, &members);
     let has_peers = members.others().next().is_some();
     let shared = Arc::new(Shared {

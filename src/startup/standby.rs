@@ -10,6 +10,7 @@ use cored_disk::data_dir::read_identity;
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::staging::{DataFiles, Stage};
 use cored_engine::memory::MemoryPlan;
+use cored_engine::order::Usage;
 use cored_follow::Options;
 use cored_store::limits::Limits;
 
@@ -58,6 +59,7 @@ pub(super) fn needs_checkpoint(config: &Config, has_data: bool) -> bool {
 pub(super) fn start(
     config: &Config,
     plan: &MemoryPlan,
+    usage: &Arc<Usage>,
 ) -> Result<(Option<Arc<Source>>, Option<EngineRequests>), Failure> {
     let Some(service) = &config.follow else { return Ok((None, None)) };
     let mut urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
@@ -71,7 +73,7 @@ pub(super) fn start(
     }
     let options = Options {
         endpoints: service.endpoints.clone(),
-        quota_bytes: config.quota_bytes,
+        usage: Arc::clone(usage),
         limits: Limits::SERVER,
     };
     // After the takeover, the TLS files may be gone.

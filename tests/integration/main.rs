@@ -39,6 +39,7 @@ mod old_data;
 mod parked_calls;
 mod priority;
 mod profile;
+mod quota;
 mod random_workload;
 mod repair;
 mod restarts;

@@ -128,9 +128,7 @@ pub struct Settings {
     pub leader: Arc<Leader>,
     pub election: Duration,
     pub sleep: fn(Duration) -> Sleep,
-    /// `--quota-backend-bytes`; negative for no quota.
-    pub quota_bytes: i64,
-    /// The store's size, for the quota.
+    /// The store's size and its quota.
     pub usage: Arc<Usage>,
     /// Revisions that large reads have pinned against garbage collection.
     pub pins: Arc<Pins>,

@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use cored_engine::order::Usage;
 use cored_engine::request::{self, Reply, Request};
 use cored_proto::call::{self, Call, ClusterIdentity, Down};
 use cored_proto::coredpb::StandbyReport;
@@ -116,8 +117,8 @@ pub type OperatorRequest = (Command, oneshot::Sender<StandbyReport>);
 pub struct Options {
     /// `--follow`.
     pub endpoints: Vec<String>,
-    /// This member's quota; negative for none.
-    pub quota_bytes: i64,
+    /// For the quota in force on this member.
+    pub usage: Arc<Usage>,
     pub limits: Limits,
 }
 

@@ -154,7 +154,7 @@ impl<E: Environment> Replicator<'_, E> {
                 let alarms = status.alarms.iter().map(|it| it.alarm().as_str_name());
                 reasons.extend(alarms.map(|kind| format!("this cluster has the alarm {kind}")));
                 let bytes = status.db_in_use_bytes;
-                let quota = self.options.quota_bytes;
+                let quota = self.options.usage.quota_bytes();
                 if (0..=bytes).contains(&quota) {
                     reasons.push(format!("the data has {bytes} bytes, and --quota-backend-bytes is {quota}: this cluster would reject writes"));
                 }

@@ -28,7 +28,7 @@ pub(super) struct Sizes {
     pub(super) limits: Limits,
     pub(super) hub: HubConfig,
     pub(super) auto_compaction: Option<Retention>,
-    /// Whether each start draws a leader priority.
+    /// Whether each start draws a leader priority and a quota.
     pub(super) has_priorities: bool,
     /// Log bytes that trigger a checkpoint.
     pub(super) log_bytes: u64,

@@ -54,7 +54,11 @@ pub(super) fn corrupt_message(message: &mut PeerMessage, random: &mut Random) {
         PeerMessage::Load { load, .. } => number(&mut load.operations, random),
         PeerMessage::Space { is_disk_full: is_full, .. } => *is_full = !*is_full,
         PeerMessage::Priority { chosen_ms, .. } => number(chosen_ms, random),
-        PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
+        // Every number is a valid quota, and the leader believes its voters.
+        PeerMessage::Quota(_)
+        | PeerMessage::Token(_)
+        | PeerMessage::Ping(_)
+        | PeerMessage::Pong(_) => {}
     }
 }
 

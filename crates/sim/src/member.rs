@@ -9,7 +9,7 @@ use cored_disk::checkpoints::transfer::{CheckpointSender, Senders};
 use cored_disk::data_dir::Identity;
 use cored_disk::logs::{CoreLog, Logs};
 use cored_engine::lane::LogRecord;
-use cored_engine::order::{Order, Pin};
+use cored_engine::order::{Order, Pin, Quota};
 use cored_engine::request::{Request, RequestId};
 use cored_engine::{
     CoreMessage, Effect, Effects, Engine, EngineSettings, Input, Memory, ValueReadId,
@@ -369,6 +369,8 @@ impl Member {
         let session = random.number();
         if self.sizes.has_priorities {
             self.priority = random.below(4);
+            // No run reaches these quotas, but the members must agree on one.
+            self.order.usage().set_own_quota(Quota::Derived((1 + random.below(4) as i64) << 40));
         }
         let cores = logs.into_cores(&EngineSettings {
             member: self.id,

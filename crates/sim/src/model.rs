@@ -203,6 +203,7 @@ impl ControlModel {
             | Control::Member(_)
             | Control::Forget(_)
             | Control::Origin(_)
+            | Control::Quota(_)
             | Control::NoOp => {}
         }
         Ok(())

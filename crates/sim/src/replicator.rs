@@ -58,7 +58,7 @@ impl Replicator {
             endpoint: Default::default(),
         });
         let endpoints = URLS.iter().map(ToString::to_string).collect();
-        let options = Options { endpoints, quota_bytes: -1, limits: Limits::SMALL };
+        let options = Options { endpoints, usage: Default::default(), limits: Limits::SMALL };
         let (commands, received) = mpsc::channel(1);
         let run = cored_follow::run(Simulated(Rc::clone(&shared)), options, received);
         // It is still polled after the takeover.

@@ -23,10 +23,10 @@ const V0_8: Release = Release::new(0, 8);
 pub type Formats = &'static [(Release, u8)];
 
 /// The tags of log records: writes, control records and memberships (the module `redo`).
-pub const RECORDS: Formats = &[(V0_7, 26)];
+pub const RECORDS: Formats = &[(V0_7, 26), (V0_8, 27)];
 
 /// Peer message tags (the engine's `codec`).
-pub const MESSAGES: Formats = &[(V0_7, 16)];
+pub const MESSAGES: Formats = &[(V0_7, 16), (V0_8, 17)];
 
 /// Request tags in peer messages.
 pub const REQUESTS: Formats = &[(V0_7, 29)];
@@ -93,6 +93,11 @@ impl Release {
     /// the cluster version. The formats of [`Release::OLDEST`] always may.
     pub fn knows(self, formats: Formats, number: u8) -> bool {
         number <= self.max(Release::OLDEST).latest(formats)
+    }
+
+    /// Whether this release knows the record and the message with which voters agree on a quota.
+    pub fn has_cluster_quota(self) -> bool {
+        self >= V0_8
     }
 
     /// False for the [placeholder](Release::default), and for a version from the history of the log.

@@ -38,7 +38,7 @@ pub(super) fn run(shared: &Shared) {
 fn look(shared: &Shared) -> Vec<Finding> {
     let config = &shared.config;
     let store_bytes = shared.order.usage().bytes_in_use().max(0) as u64;
-    let quota_bytes = config.quota_bytes.max(0) as u64;
+    let quota_bytes = shared.order.usage().quota_bytes().max(0) as u64;
     let stored_bytes = shared.order.usage().memory.stored_bytes();
     let stored_bytes_max = shared.memory.get().plan.stored;
     let Process { open_fds, max_fds, .. } = Process::read();

@@ -147,8 +147,9 @@ impl Api {
     ) -> Result<pb::TxnResponse, Status> {
         let who = self.identify(caller);
         let len_bytes = txn.encoded_len();
-        if !self.has_space(cost::txn(&txn)) {
-            return Err(self.out_of_space(&who, &Request::Txn(txn), len_bytes).await);
+        let cost_bytes = cost::txn(&txn);
+        if !self.has_space(cost_bytes) {
+            self.out_of_space(&who, &Request::Txn(txn.clone()), len_bytes, cost_bytes).await?;
         }
         validate::txn(&txn, self.settings.max_txn_ops)?;
         validate::size(len_bytes, self.settings.max_request_bytes)?;

@@ -201,9 +201,10 @@ impl Api {
             if let Ok(permit) = permit
                 && who.user().is_none_or(may_write)
             {
-                self.raise_no_space(permit).await;
+                self.recheck_space(permit, cost::LEASE_BYTES).await?;
+            } else {
+                return Err(Status::NO_SPACE);
             }
-            return Err(Status::NO_SPACE);
         }
         let permit = permit?;
         let ttl_s = match validate::lease_ttl_s(request.ttl, self.settings.min_lease_ttl_s) {

@@ -178,7 +178,7 @@ impl Api {
             db_size_in_use: status.db_in_use_bytes,
             is_learner,
             storage_version: ETCD_CLUSTER_VERSION.to_owned(),
-            db_size_quota: self.settings.quota_bytes,
+            db_size_quota: self.settings.usage.quota_bytes(),
             downgrade_info: Some(pb::DowngradeInfo {
                 enabled: is_enabled,
                 target_version: if is_enabled { release.to_string() } else { String::new() },

@@ -3,6 +3,9 @@
 //! `NOSPACE` alarm. (In etcd even an unauthorized client can raise it, stopping all writes.) Until
 //! an operator clears the alarm, the engine rejects all writes that need space, regardless of
 //! usage.
+//!
+//! The alarm stops the whole cluster, so only the [cluster's quota](cored_engine::order::usage)
+//! raises it. A lower quota of this member rejects the writes of its own clients, and no others.
 
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -18,24 +21,42 @@ impl Api {
     /// being collected does not count against writers.
     pub(crate) fn has_space(&self, cost_bytes: u64) -> bool {
         let cost_bytes = i64::try_from(cost_bytes).unwrap_or(i64::MAX);
-        let wanted = self.settings.usage.bytes_in_use().saturating_add(cost_bytes);
-        cost_bytes == 0 || self.settings.pins.make_space(wanted, self.settings.quota_bytes)
+        cost_bytes == 0 || self.settings.usage.make_space_here(cost_bytes)
     }
 
-    /// Handles a write of `len_bytes` that exceeds the quota: raises the alarm if the write is
-    /// valid and permitted, and returns [`Status::NO_SPACE`].
+    /// Handles a write of `len_bytes` whose `cost_bytes` exceed the quota. If it is valid and
+    /// permitted, see [`Api::recheck_space`]. Otherwise fails with [`Status::NO_SPACE`].
     pub(crate) async fn out_of_space(
         &self,
         who: &Credential,
         write: &Request,
         len_bytes: usize,
-    ) -> Status {
+        cost_bytes: u64,
+    ) -> Result<(), Status> {
         if self.validate_kv(who, write, len_bytes).is_ok()
             && let Ok(permit) = self.permit_write(who, write).await
         {
+            return self.recheck_space(permit, cost_bytes).await;
+        }
+        Err(Status::NO_SPACE)
+    }
+
+    /// Checks the quota again once this member has caught up with the leader. A member that lags
+    /// may lack a compaction or a higher quota, and must not stop the cluster because of that. Raises
+    /// the alarm if `cost_bytes` still exceed the cluster's quota.
+    pub(crate) async fn recheck_space(
+        &self,
+        permit: Permit,
+        cost_bytes: u64,
+    ) -> Result<(), Status> {
+        self.queue.read_index().await?;
+        if self.has_space(cost_bytes) {
+            return Ok(());
+        }
+        if !self.settings.usage.make_space(i64::try_from(cost_bytes).unwrap_or(i64::MAX)) {
             self.raise_no_space(permit).await;
         }
-        Status::NO_SPACE
+        Err(Status::NO_SPACE)
     }
 
     /// Raises the alarm for a write that has `permit`.
@@ -53,6 +74,7 @@ impl Api {
 
 #[cfg(test)]
 mod tests {
+    use cored_engine::order::{Quota, Usage};
     use cored_proto::{etcdserverpb as pb, v3lockpb};
     use pb::request_op::Request as Op;
 
@@ -62,7 +84,13 @@ mod tests {
     use crate::tests::double::{IDENTITY, World, settings};
 
     fn world(quota_bytes: i64) -> World {
-        World::with(Settings { quota_bytes, ..settings() })
+        world_with(Quota::Stated(quota_bytes))
+    }
+
+    fn world_with(quota: Quota) -> World {
+        let usage = Usage::default();
+        usage.set_own_quota(quota);
+        World::with(Settings { usage: usage.into(), ..settings() })
     }
 
     fn put(world: &mut World, key: &str, value_bytes: usize) -> Result<(), Status> {
@@ -89,6 +117,42 @@ mod tests {
         assert_eq!(put(&mut world, "a", 1), Err(Status::NO_SPACE), "until the alarm is cleared");
         world.model.alarms = Default::default();
         assert_eq!(put(&mut world, "a", 1), Ok(()));
+    }
+
+    #[test]
+    fn only_the_clusters_quota_raises_the_alarm() {
+        let rejected = Err(Status::NO_SPACE);
+        for (own, cluster_bytes, in_force_bytes, result, is_raised) in [
+            (Quota::Derived(10_000), Some(30_000), 30_000, Ok(()), false),
+            (Quota::Derived(10_000), Some(-1), -1, Ok(()), false),
+            (Quota::Derived(10_000), None, 10_000, rejected.clone(), false),
+            (Quota::Stated(10_000), Some(30_000), 10_000, rejected.clone(), false),
+            (Quota::Stated(-1), Some(10_000), 10_000, rejected.clone(), true),
+            (Quota::Derived(30_000), Some(10_000), 10_000, rejected, true),
+        ] {
+            let mut world = world_with(own);
+            let usage = &world.api.settings.usage;
+            usage.set_cluster_quota(cluster_bytes);
+            usage.changed(0, 20_000);
+            assert_eq!(usage.quota_bytes(), in_force_bytes);
+            assert_eq!(put(&mut world, "a", 1), result, "{own:?}, {cluster_bytes:?}");
+            assert_eq!(!alarms(&world).is_empty(), is_raised, "{own:?}, {cluster_bytes:?}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_lags_catches_up_before_it_rejects_a_write() {
+        let mut world = world(10_000);
+        world.api.settings.usage.changed(0, 20_000);
+        world.model.is_paused = true;
+        let put = pb::PutRequest { key: "a".into(), ..Default::default() };
+        let call = world.start("etcdserverpb.KV/Put", &put);
+        // It applies a compaction that the cluster has made long ago.
+        world.api.settings.usage.changed(20_000, 0);
+        world.model.is_paused = false;
+        world.run();
+        assert!(world.outcome(&call).expect("a response").is_ok());
+        assert_eq!(alarms(&world), []);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use cored_conditions::{EngineConditions, Reporter};
 use cored_engine::Health;
+use cored_engine::order::{Quota, Usage};
 use cored_engine::request::Error;
 use cored_proto::Method;
 use cored_proto::etcdserverpb::AlarmMember;
@@ -71,6 +72,8 @@ pub struct Stream {
 }
 
 pub fn settings() -> Settings {
+    let usage = Usage::default();
+    usage.set_own_quota(Quota::Derived(2 << 30));
     Settings {
         cached_tokens_max: 100_000,
         write_rows_bytes_max: cored_store::txn::RESPONSE_BYTES_MAX,
@@ -81,8 +84,7 @@ pub fn settings() -> Settings {
         leader: Arc::default(),
         election: Duration::from_secs(1),
         sleep: |_| Box::pin(std::future::pending()),
-        quota_bytes: 2 << 30,
-        usage: Arc::default(),
+        usage: Arc::new(usage),
         pins: Arc::default(),
         min_lease_ttl_s: 2,
         issuer: Arc::new(Issuer::Simple(Sessions::new(Duration::from_secs(300), usize::MAX))),

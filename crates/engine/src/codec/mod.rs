@@ -50,6 +50,7 @@ variants! { PeerMessage {
     14 Space { is_disk_full, is_memory_full, index_bytes_max },
     15 Load { load, busy_us },
     16 Priority { priority, chosen_ms },
+    17 Quota(bytes),
 } }
 
 // The tags of requests are in `request::table`.
@@ -152,11 +153,15 @@ mod outcome {
 }
 
 /// Appends a message in a format that `release` can read. Appends nothing for a Raft message of a
-/// type that is never sent between members.
+/// type that is never sent between members, or for a quota that `release` does not know.
 pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     if let PeerMessage::Raft(_, message) = message
         && !raft::is_sent(message)
     {
+        return;
+    }
+    // A downgrade can begin in the turn that has produced this report.
+    if matches!(message, PeerMessage::Quota(_)) && !release.has_cluster_quota() {
         return;
     }
     if let PeerMessage::Forward {

@@ -300,6 +300,7 @@ impl Generator {
                 PeerMessage::Priority { priority: self.number(), chosen_ms: self.number() }
             }
             9 => PeerMessage::Pong(self.number()),
+            10 if self.flag() => PeerMessage::Quota(self.signed()),
             10 => PeerMessage::Space {
                 is_disk_full: self.flag(),
                 is_memory_full: self.flag(),

@@ -1,5 +1,5 @@
 //! Control state: leases, alarms, users, limits, the last compaction, the range map, published
-//! member attributes, the roster, the standby's state, the cluster version and the epoch.
+//! member attributes, the roster, the standby's state, the quota, the cluster version and the epoch.
 //!
 //! Only control records change this state. Each record is applied exactly once, in the order of the
 //! positions. At a given position, the state is therefore the same on all cores and members (R13).
@@ -43,6 +43,8 @@ pub struct ControlState {
     pub standby: Standby,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
     pub compacted: Revision,
+    /// The cluster's quota, which is negative for no limit. `None` until the voters have agreed on one.
+    pub quota_bytes: Option<i64>,
     /// Determines which formats the members may write and send.
     pub version: ClusterVersion,
     pub epoch: Epoch,
@@ -60,6 +62,7 @@ impl Default for ControlState {
             auth: Arc::default(),
             limits: tenants::Table::default(),
             compacted: Revision::NEVER,
+            quota_bytes: None,
             version: ClusterVersion::default(),
             epoch: Epoch::default(),
         }
@@ -134,7 +137,14 @@ impl ControlState {
             Control::Standby(change) => self.standby.apply(change),
             Control::Source(source) => self.standby.source = Arc::clone(source),
             Control::Roster(roster) => self.roster.clone_from(roster),
-            Control::Version(version) => self.version = *version,
+            Control::Quota(bytes) => self.quota_bytes = Some(*bytes),
+            Control::Version(version) => {
+                self.version = *version;
+                // After a downgrade, no checkpoint may contain the record.
+                if !version.release.has_cluster_quota() {
+                    self.quota_bytes = None;
+                }
+            }
             Control::Move { range, to } => {
                 // A move has no effect unless the whole range belongs to one lane other than `to`.
                 if self.map.source(range, *to).is_some() {
@@ -174,6 +184,7 @@ impl ControlState {
         if self.version != ClusterVersion::default() {
             controls.push(Control::Version(self.version));
         }
+        controls.extend(self.quota_bytes.map(Control::Quota));
         if !self.roster.is_empty() {
             controls.push(Control::Roster(self.roster.clone()));
         }
@@ -253,6 +264,19 @@ mod tests {
         let mut again = ControlState::default();
         state.controls().for_each(|control| again.change(&control));
         assert_eq!(again.roster.len(), 1);
+    }
+
+    #[test]
+    fn the_quota_survives_a_checkpoint_but_not_a_downgrade() {
+        let version = |release| Control::Version(ClusterVersion { release, ..Default::default() });
+        let mut state = ControlState::default();
+        state.change(&version(Release::OWN));
+        state.change(&Control::Quota(7));
+        let mut again = ControlState::default();
+        state.controls().for_each(|control| again.change(&control));
+        assert_eq!(again.quota_bytes, Some(7));
+        state.change(&version(Release::OLDEST));
+        assert_eq!(state.quota_bytes, None);
     }
 
     #[test]

@@ -26,5 +26,5 @@ pub(crate) use memory_use::MemoryState;
 pub use memory_use::MemoryUse;
 pub use pins::{Pin, Pins};
 pub use role::{Role, RoleChanges, RoleRequests};
-pub use usage::Usage;
+pub use usage::{Quota, Usage};
 pub use watermark::Order;

@@ -317,7 +317,7 @@ metrics! {
         // As in etcd, this includes expired leases.
         Counter "etcd_debugging_lease_revoked_total" "Leases revoked."
             |it| it.value(it.total(|c| &c.leases_revoked) + it.total(|c| &c.leases_expired));
-        Gauge "etcd_server_quota_backend_bytes" "The quota of the store."
+        Gauge "etcd_server_quota_backend_bytes" "The quota that is in force on this member."
             |it| it.value(it.facts.quota_bytes as f64);
         Gauge "cored_index_bytes" "Memory of the checkpoint's keys and small values."
             |it| it.value(it.facts.storage.index_bytes as f64);

@@ -73,6 +73,8 @@ pub enum Control {
     /// The history from which 0.6 has copied this cluster's data. It has no effect.
     Origin(ClusterIdentity),
     Version(ClusterVersion),
+    /// The cluster's quota in bytes, or a negative number for none.
+    Quota(i64),
     /// Starts an epoch. It is the only record in its entry.
     Epoch(Epoch),
     /// Has no effect. After a membership change, a leader logs one in every lane, because the
@@ -104,6 +106,7 @@ crate::variants! { Control {
     24 Origin(identity),
     25 Forget(members),
     26 Source(source),
+    27 Quota(bytes),
 } }
 
 crate::fields! { ClusterIdentity { cluster_id, incarnation } }
@@ -142,6 +145,7 @@ pub(super) fn show_control(
             list(out, leases.iter(), |out, lease| write!(out, "{:x}", lease.0))
         }
         Control::Epoch(epoch) => write!(out, "epoch at {at}: {}", epoch.number),
+        Control::Quota(bytes) => write!(out, "quota at {at}: {bytes} bytes"),
         Control::NoOp => write!(out, "no-op at {at}"),
         Control::Move { range, to } => {
             write!(out, "range move at {at}: from {}", DisplayKey(&range.start))?;

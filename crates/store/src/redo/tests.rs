@@ -36,6 +36,7 @@ fn samples() -> Vec<Record> {
         Control::Move { range: KeyRange::from_request(b"a", b"m"), to: LaneId(1) },
         Control::Member(pb::Member { id: 7, name: "m".into(), ..Default::default() }),
         Control::Version(ClusterVersion { downgrade: Downgrade::Begun, ..Default::default() }),
+        Control::Quota(-1),
         Control::NoOp,
         Control::Epoch(Epoch { number: 4, resume: at.before_control(), barriers: vec![5, 900] }),
         Control::Standby(StandbyChange::Start),

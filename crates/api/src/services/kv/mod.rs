@@ -75,7 +75,7 @@ impl Api {
         let request = decode_kv(call.method, message)?;
         let growth_bytes = growth_bytes(&request);
         if !self.has_space(growth_bytes) {
-            return Err(Box::pin(self.out_of_space(who, &request, message.len())).await);
+            Box::pin(self.out_of_space(who, &request, message.len(), growth_bytes)).await?;
         }
         if let Request::Txn(txn) = &request
             && operations > ANALYZED_UNCHECKED_MAX

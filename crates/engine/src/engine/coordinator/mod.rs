@@ -1,7 +1,7 @@
 //! The coordinator: the state that exists only on lane 0's core, for work that involves all cores
 //! (leases, compactions, checkpoints, range moves, epochs). This file connects those protocols. The
-//! submodules handle corrupt values (`corruption`), full disks and memory (`full_members`), and a
-//! standby's imports (`import`).
+//! submodules handle corrupt values (`corruption`), full disks and memory (`full_members`), the
+//! cluster's quota (`quota`), and a standby's imports (`import`).
 //!
 //! An *operation* here is a [`ShardsOperation`]: work over all shards, such as a lease revocation,
 //! an import or `HashKV`. Operations and range moves wait for each other. Likewise, a move's
@@ -11,6 +11,7 @@
 mod corruption;
 mod full_members;
 mod import;
+mod quota;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,6 +51,7 @@ use corruption::CorruptionHandler;
 pub(super) use full_members::SpaceReport;
 use full_members::{OwnSpace, SpaceReports};
 use import::Imports;
+pub(super) use quota::publish_quota;
 
 /// After this many range moves, the balancer waits for a checkpoint.
 const SEALED_LAYERS_MAX: usize = 16;
@@ -64,6 +66,8 @@ pub(super) struct Leadership {
     pub(super) searches: LeaseSearches,
     pub(super) transfer: LeaderTransfer,
     pub(super) spaces: SpaceReports,
+    /// The own quotas that voters have reported, by member ID.
+    quotas: BTreeMap<u64, i64>,
     pub(super) version: VersionChanges,
 }
 
@@ -95,6 +99,8 @@ pub(super) struct Coordinator {
     pub(super) leader_events: LeaderEvents,
     /// The large revision that operations or a checkpoint are waiting for.
     awaited_large: Option<Revision>,
+    /// When this member next reports its own quota to the leader.
+    quota_report_at_ms: u64,
 }
 
 impl Coordinator {
@@ -105,6 +111,7 @@ impl Coordinator {
         follower: Follower,
         priority: u64,
     ) -> Coordinator {
+        publish_quota(core);
         Coordinator {
             releases: BTreeMap::new(),
             leading: Leadership::default(),
@@ -124,6 +131,7 @@ impl Coordinator {
             priorities: Priorities::new(priority),
             leader_events: LeaderEvents::default(),
             awaited_large: None,
+            quota_report_at_ms: 0,
         }
     }
 
@@ -155,6 +163,7 @@ impl Coordinator {
         self.releases.retain(|id, _| is_kept(*id));
         self.members.directory_ids.retain(|id, _| is_kept(*id));
         self.leading.spaces.retain(is_kept);
+        self.leading.quotas.retain(|id, _| is_kept(*id));
     }
 
     /// Whether no work remains at shutdown.
@@ -511,6 +520,7 @@ impl Coordinator {
         self.priorities.tick(core, fx);
         self.check_corruption(core, fx);
         self.check_space(core, fx);
+        self.check_quota(core, fx);
         if !core.is_leading() {
             self.compaction.watch(core);
             return self.checkpoint.tick(core, &self.releases, fx);

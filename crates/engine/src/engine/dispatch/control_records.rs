@@ -5,7 +5,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Downgrade;
 use cored_store::redo::Control;
 
-use crate::engine::coordinator::Coordinator;
+use crate::engine::coordinator::{Coordinator, publish_quota};
 use crate::engine::core::Core;
 use crate::engine::message::moves::RangeMove;
 use crate::engine::turn::{Effects, LogEvent};
@@ -96,6 +96,7 @@ fn update_coordinator(
             coordinator.checkpoint.version_changed();
             fx.log_events.push(LogEvent::Version(*version));
         }
+        Control::Quota(_) => publish_quota(core),
         // Run a turn to reject a queued membership change whose caller is no longer authorized.
         Control::Auth(_) if coordinator.members.has_waiting() => core.want_turn(),
         Control::Member(_) => members::publish_members(core, fx),

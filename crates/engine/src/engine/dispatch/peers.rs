@@ -29,6 +29,7 @@ fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
         }
         PeerMessage::Members(_)
         | PeerMessage::Space { .. }
+        | PeerMessage::Quota(_)
         | PeerMessage::Load { .. }
         | PeerMessage::Priority { .. }
         | PeerMessage::Frontier(_) => Some(CoreId(0)),
@@ -54,6 +55,9 @@ impl Engine {
                 self.coordinate(|coordinator, core| {
                     coordinator.on_space_report(core, from, report, fx)
                 });
+            }
+            PeerMessage::Quota(bytes) => {
+                self.coordinate(|coordinator, core| coordinator.on_quota_report(core, from, bytes));
             }
             PeerMessage::Load { load, busy_us } => {
                 self.coordinate(|coordinator, core| {

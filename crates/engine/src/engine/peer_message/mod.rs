@@ -76,6 +76,9 @@ pub enum PeerMessage {
         /// The size of a checkpoint's index above which the sender's memory counts as full.
         index_bytes_max: u64,
     },
+    /// The sender's own quota in bytes, or a negative number for none. Voters send it to the leader
+    /// periodically.
+    Quota(i64),
     /// The reads that a follower has served in the last second, if any, for the leader's balancer.
     Load {
         load: Load,

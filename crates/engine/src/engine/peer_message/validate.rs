@@ -87,6 +87,7 @@ impl PeerMessage {
             PeerMessage::Forward { request, .. } => Ok(validate::request(request, Sender::Peer)?),
             PeerMessage::Reply { .. }
             | PeerMessage::Space { .. }
+            | PeerMessage::Quota(_)
             | PeerMessage::Priority { .. }
             | PeerMessage::Token(_)
             | PeerMessage::Ping(_)

@@ -71,7 +71,7 @@ fn a_pinned_read_fails_instead_of_keeping_the_store_above_its_quota() {
     let read = || Request::Slice(Box::new(range.slice(KeyRange::all())));
     let revision = node.put(0, "a", "small");
     let usage = Arc::clone(node.order.usage());
-    usage.set_quota(large.len() as i64);
+    usage.set_own_quota(Quota::Stated(large.len() as i64));
     assert!(!usage.make_space(1), "nothing is compacted");
     node.call(0, Request::Compact { revision, physical: true }).expect("compacted");
     assert!(node.call(0, read()).is_ok());
@@ -91,7 +91,7 @@ fn a_checkpoint_that_has_kept_versions_for_a_read_is_replaced_after_it() {
     let pinned = node.call(0, Request::Range(everything())).expect("a reply");
     let revision = node.put(0, "a", "small");
     node.call(0, Request::Compact { revision, physical: true }).expect("compacted");
-    node.order.usage().set_quota(large.len() as i64 * 3 / 2);
+    node.order.usage().set_own_quota(Quota::Stated(large.len() as i64 * 3 / 2));
     let complete_build = |node: &mut Node| {
         let checkpoint = build_checkpoint(&node.build.take().expect("a requested build"));
         node.turn(0, vec![Input::Built(Some(checkpoint))]);

@@ -42,7 +42,7 @@ use cored_store::watch::{Connection, HubConfig, StreamError, StreamId, WatchInpu
 use super::*;
 use crate::lane::Contradiction;
 use crate::memory::Memory;
-use crate::order::Order;
+use crate::order::{Order, Quota};
 use crate::replay::CheckpointState;
 use crate::replay::tests::recover;
 use crate::request::{Error, HashReply, Reply, ReplyBody, Request, RequestId};

@@ -114,7 +114,7 @@ fn a_user_has_no_more_leases_than_its_limit() {
 fn kept_values_count_toward_the_quota_within_one_turn() {
     let mut node = two();
     node.put(0, "a", &"v".repeat(1000));
-    node.order.usage().set_quota(node.order.usage().bytes_in_use() + 3500);
+    node.order.usage().set_own_quota(Quota::Stated(node.order.usage().bytes_in_use() + 3500));
     let put = pb::PutRequest { key: "a".into(), ignore_value: true, ..Default::default() };
     let keep = |id| Input::Request(RequestId::of_member(id), Request::Put(put.clone()));
     node.turn(0, (100..110).map(keep).collect());

@@ -53,7 +53,7 @@ impl CheckpointDirector {
         }
         // With 0 bytes, this revokes pins only if the store is already at its quota. A client's
         // write makes the same check, but this member may be receiving no such writes.
-        core.order.usage().make_space(0);
+        core.order.usage().make_space_here(0);
         if self.policy.is_short_of_room() || self.policy.may_become_full() {
             core.order.pins().give_way();
         }
