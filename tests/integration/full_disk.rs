@@ -362,14 +362,17 @@ fn writes_resume_on_a_small_disk_after_half_of_every_segment_is_deleted() {
 /// Each batch has one key of 2 KB under each of this many prefixes.
 const PREFIXES: usize = 100;
 
+fn put_long_keys(server: &Server, batch: usize) -> (u16, Value) {
+    let key = |prefix| b64(format!("{prefix:02}/{batch:02000}"));
+    let puts = (0..PREFIXES).map(|prefix| json!({"request_put": {"key": key(prefix)}}));
+    server.call("/v3/kv/txn", &json!({"success": puts.collect::<Vec<_>>()}))
+}
+
 /// Continues after `batches`, and counts those that are accepted.
 fn put_long_keys_until_full(server: &Server, batches: &mut usize) {
     let mut retries = Period::of(STAYS_FULL);
     while !retries.is_over() {
-        let key = |prefix| b64(format!("{prefix:02}/{batches:02000}"));
-        let puts = (0..PREFIXES).map(|prefix| json!({"request_put": {"key": key(prefix)}}));
-        let (status, response) =
-            server.call("/v3/kv/txn", &json!({"success": puts.collect::<Vec<_>>()}));
+        let (status, response) = put_long_keys(server, *batches);
         if status == 200 {
             *batches += 1;
             retries = Period::of(STAYS_FULL);
@@ -378,6 +381,29 @@ fn put_long_keys_until_full(server: &Server, batches: &mut usize) {
             pace(Duration::from_millis(20));
         }
     }
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn an_estimate_rejects_no_write_on_a_disk_that_has_room() {
+    let disk = Disk::new();
+    let server = start(&disk);
+    // The server measures the disk at this checkpoint, and finds little room.
+    let free = rustix::fs::statvfs(&disk.at).expect("mounted");
+    let other_bytes = free.f_bavail * free.f_frsize - (40 << 20);
+    run(Command::new("fallocate").arg(format!("--length={other_bytes}")).arg(disk.other_file()));
+    server.put("first", "v");
+    call(&server, "/v3/maintenance/defragment", &json!({}));
+    // Its thread runs one job after another, so the measurement precedes this checkpoint.
+    server.put("second", "v");
+    call(&server, "/v3/maintenance/defragment", &json!({}));
+    fs::remove_file(disk.other_file()).expect("removed");
+    // These keys have 24 MB, and are estimated at three times that.
+    for batch in 0..120 {
+        let (status, response) = put_long_keys(&server, batch);
+        assert_eq!(status, 200, "batch {batch}: {response}");
+    }
+    assert!(!server.process.output.text().contains("released the reserve"));
 }
 
 #[test]

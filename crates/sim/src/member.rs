@@ -12,7 +12,7 @@ use cored_engine::lane::LogRecord;
 use cored_engine::order::{Order, Pin, Quota};
 use cored_engine::request::{Request, RequestId};
 use cored_engine::{
-    CoreMessage, Effect, Effects, Engine, EngineSettings, Input, Memory, ValueReadId,
+    CoreMessage, DiskSpace, Effect, Effects, Engine, EngineSettings, Input, Memory, ValueReadId,
 };
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
@@ -501,7 +501,7 @@ impl Member {
             ));
         }
         self.is_full = true;
-        self.cores[0].inputs.push_back(Input::Full(true));
+        self.cores[0].inputs.push_back(Input::Disk(DiskSpace::Full));
     }
 
     /// Reports a change of the memory, as the server's governor does.
@@ -540,7 +540,7 @@ impl Member {
             // Any error resurfaces in the core's next step.
             let _ = core.log.retry_prepare_next();
         }
-        self.cores[0].inputs.push_back(Input::Full(false));
+        self.cores[0].inputs.push_back(Input::Disk(DiskSpace::Free));
     }
 
     /// Flushes and closes the logs, as a member does once all its cores have drained.

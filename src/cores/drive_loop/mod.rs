@@ -240,9 +240,9 @@ impl<D: Disk> DriveLoop<D> {
         let mut may_be_changed = is_tick_due;
         let Parts { engine, reserve, background, .. } = &mut self.parts;
         if background.is_some()
-            && let Some(is_full) = reserve.take_change()
+            && let Some(space) = reserve.take_change()
         {
-            engine.step(Input::Full(is_full), now_ms, &mut self.effects);
+            engine.step(Input::Disk(space), now_ms, &mut self.effects);
             may_be_changed = true;
         }
         if is_tick_due {

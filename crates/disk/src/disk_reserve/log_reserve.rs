@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
+use cored_engine::DiskSpace;
 use cored_wal::{Disk, Log};
 
 use super::DiskReserve;
@@ -23,7 +24,7 @@ pub struct LogReserve {
     /// Closes client connections when the log has no descriptor for its next segment.
     yield_descriptors: Box<dyn Fn()>,
     /// The last value reported by [`LogReserve::take_change`].
-    is_full: bool,
+    space: DiskSpace,
     space_generation: u64,
     rejected: u64,
     /// The last value passed to [`LogReserve::set_new_recovery_bytes`].
@@ -38,7 +39,7 @@ impl LogReserve {
         LogReserve {
             reserve,
             yield_descriptors,
-            is_full: false,
+            space: DiskSpace::Free,
             space_generation: 0,
             rejected: 0,
             new_recovery_bytes: 0,
@@ -103,13 +104,23 @@ impl LogReserve {
         }
     }
 
-    /// Returns whether the disk is full, if that has changed since the last call.
-    pub fn take_change(&mut self) -> Option<bool> {
-        let is_full = self.reserve.state.is_full.load(SeqCst);
-        if is_full == self.is_full {
+    /// Returns the state of the disk, if that has changed since the last call.
+    pub fn take_change(&mut self) -> Option<DiskSpace> {
+        let state = &self.reserve.state;
+        // A measurement that finds the disk full sets `is_full` before it clears this flag. Loading
+        // them in the other order could show room in between.
+        let may_be_full = state.may_be_full.load(SeqCst);
+        let space = if state.is_full.load(SeqCst) {
+            DiskSpace::Full
+        } else if may_be_full {
+            DiskSpace::MayBeFull
+        } else {
+            DiskSpace::Free
+        };
+        if space == self.space {
             return None;
         }
-        self.is_full = is_full;
-        Some(is_full)
+        self.space = space;
+        Some(space)
     }
 }

@@ -9,6 +9,10 @@
 //! the next checkpoint. The module `space` limits that on a small file system, and decides
 //! whether it is full.
 //!
+//! Only a measurement makes the disk full. What the keys since the latest checkpoint will need is an
+//! estimate. If that leaves no room, the disk *may be full*: the engine then starts a checkpoint, which
+//! yields the next measurement, and slows the writes until it is complete.
+//!
 //! If the logs and the data directory are on different file systems, each gets its own reserve.
 
 use std::fs::{self, OpenOptions};
@@ -59,14 +63,16 @@ struct State {
     wanted: AtomicBool,
     /// The disk filled up and does not have enough free space yet.
     is_full: AtomicBool,
+    /// The estimate for the new keys has left no room. Only a measurement clears this.
+    may_be_full: AtomicBool,
     /// Incremented whenever space may have become available.
     space_generation: AtomicU64,
     /// A reserve is missing.
     short: AtomicBool,
     /// What the latest checkpoint needs to [recover](Checkpoint::recovery_bytes).
     checkpoint_recovery_bytes: AtomicU64,
-    /// The same for the newer keys of all cores. During a slow build, clients can add several times
-    /// the keys that made it due.
+    /// An upper bound on the same for the newer keys of all cores. During a slow build, clients can
+    /// add several times the keys that made it due.
     new_recovery_bytes: AtomicU64,
 }
 
@@ -148,6 +154,7 @@ impl DiskReserve {
         if self.state.finds_full() {
             self.release();
         }
+        self.state.may_be_full.store(self.state.estimates_full(), SeqCst);
     }
 
     /// Releases the reserves synchronously. Returns whether there were any.
@@ -180,10 +187,7 @@ impl ReserveThread {
                 };
                 match next {
                     Ok(()) if state.wanted.swap(false, SeqCst) => drop(state.release()),
-                    Ok(()) if !state.is_full.load(SeqCst) && state.finds_full() => {
-                        state.release();
-                    }
-                    Ok(()) => {}
+                    Ok(()) => state.check_estimate(),
                     Err(RecvTimeoutError::Timeout) => {
                         state.poll();
                         poll_at = None;
@@ -211,10 +215,22 @@ impl State {
     /// Whether a file system is full, as far as the latest measurement shows. One whose space is
     /// unknown stays as full as it was.
     fn finds_full(&self) -> bool {
-        let was_full = self.is_full.load(SeqCst);
+        self.is_full_with(0)
+    }
+
+    /// Whether a file system may be full once a checkpoint has the new keys.
+    fn estimates_full(&self) -> bool {
         // A deletion takes two copies of a new key, and the key itself was not yet on the measured
         // disk. The reserve covers none of that: on a small disk, the logs' segments need it all.
-        let new_bytes = self.new_recovery_bytes.load(SeqCst) / 2 * 3;
+        self.is_full_with(self.new_recovery_bytes.load(SeqCst) / 2 * 3)
+    }
+
+    fn check_estimate(&self) {
+        self.may_be_full.fetch_or(self.estimates_full(), SeqCst);
+    }
+
+    fn is_full_with(&self, new_bytes: u64) -> bool {
+        let was_full = self.is_full.load(SeqCst);
         let recovery_bytes = self.checkpoint_recovery_bytes.load(SeqCst) + new_bytes;
         self.reserves().iter().any(|reserve| {
             let Some(space) = reserve.space else { return was_full };
@@ -253,6 +269,7 @@ impl State {
         // quotas.
         let is_full = self.finds_full() || self.make();
         self.is_full.store(is_full, SeqCst);
+        self.may_be_full.store(self.estimates_full(), SeqCst);
         self.space_generation.fetch_add(1, SeqCst);
     }
 

@@ -1,5 +1,6 @@
 //! Tests of allocating and releasing reserves, and of how logs react.
 
+use cored_engine::DiskSpace;
 use cored_wal::testing::MemoryDisk;
 use cored_wal::{Log, Options};
 
@@ -55,7 +56,7 @@ fn a_reserve_is_sized_from_the_flags() {
 }
 
 #[test]
-fn keys_that_no_checkpoint_has_yet_can_fill_the_disk() {
+fn keys_that_no_checkpoint_has_yet_call_for_a_measurement() {
     let space = Some(Space { size: 1 << 30, free: 200 << 20, reserved: 0 });
     let directory = PathBuf::new();
     let (reserve, reserve_thread) = DiskReserve::of(vec![Reserve {
@@ -68,11 +69,17 @@ fn keys_that_no_checkpoint_has_yet_can_fill_the_disk() {
     cores[0].set_new_recovery_bytes(50 << 20);
     cores[1].set_new_recovery_bytes(16 << 20);
     assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread is woken");
-    assert!(!reserve.state.finds_full());
+    reserve.state.check_estimate();
+    assert_eq!(cores[0].take_change(), None);
+    // They must leave room for the whole reserve.
     cores[1].set_new_recovery_bytes(17 << 20);
-    assert!(reserve.state.finds_full(), "they must leave room for the whole reserve");
-    cores[0].set_new_recovery_bytes(0);
+    reserve.state.check_estimate();
+    assert_eq!(cores[0].take_change(), Some(DiskSpace::MayBeFull));
     assert!(!reserve.state.finds_full());
+    // A checkpoint has the keys now, but the disk has not been measured with it.
+    cores[0].set_new_recovery_bytes(0);
+    reserve.state.check_estimate();
+    assert_eq!(cores[0].take_change(), None);
 }
 
 /// Returns a log whose disk has room for only one segment and has failed to allocate the next.
@@ -109,14 +116,14 @@ fn a_log_on_a_full_disk_releases_the_reserve_and_retries() {
     assert_eq!(reserve_of_log.take_change(), None);
     assert!(!reserve.release(), "there is none");
     assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread must start polling for space");
-    assert_eq!(reserve_of_log.take_change(), Some(true));
+    assert_eq!(reserve_of_log.take_change(), Some(DiskSpace::Full));
     assert_eq!(reserve_of_log.take_change(), None, "reported only once");
     fill(&mut log);
     disk.set_capacity(None);
     reserve_of_log.turn(&mut log, 0).expect("nothing fails");
     assert!(log.is_stuck(), "free space has not been reported yet");
     reserve.state.poll();
-    assert_eq!(reserve_of_log.take_change(), Some(false));
+    assert_eq!(reserve_of_log.take_change(), Some(DiskSpace::Free));
     reserve_of_log.turn(&mut log, STUCK_MS - 1).expect("there is space");
     log.flush().expect("there is space");
     assert!(!log.is_prepare_blocked());

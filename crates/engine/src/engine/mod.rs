@@ -102,8 +102,9 @@ pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, R
 pub use progress::Progress;
 pub use stats::CoreStats;
 pub use turn::{
-    Application, BackgroundWork, CheckpointBuild, Decision, Effect, Effects, EngineSettings, Input,
-    Invitation, LogEvent, MembershipChange, RequestWait, Setup, Step, ValueReadId, WaitCause,
+    Application, BackgroundWork, CheckpointBuild, Decision, DiskSpace, Effect, Effects,
+    EngineSettings, Input, Invitation, LogEvent, MembershipChange, RequestWait, Setup, Step,
+    ValueReadId, WaitCause,
 };
 
 /// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
@@ -249,8 +250,8 @@ impl Engine {
                     coordinator.checkpoint.built(core, checkpoint, fx)
                 });
             }
-            Input::Full(is_full) => {
-                self.coordinate(|coordinator, core| coordinator.disk_changed(core, is_full, fx));
+            Input::Disk(space) => {
+                self.coordinate(|coordinator, core| coordinator.disk_changed(core, space, fx));
             }
             Input::Memory(memory) => {
                 self.coordinate(|coordinator, core| coordinator.memory_changed(core, memory, fx));

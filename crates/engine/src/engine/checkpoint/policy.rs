@@ -56,6 +56,8 @@ pub struct Policy {
     /// The lowest budget for stored data among the other members that have no room, or `u64::MAX`.
     /// Only a leader knows. It makes checkpoints due earlier, and changes nothing for clients.
     pub full_elsewhere_bytes: u64,
+    /// See [`DiskSpace::MayBeFull`](crate::DiskSpace::MayBeFull).
+    pub disk_may_be_full: bool,
     /// Whether the checkpoint in progress has failed at least once.
     has_failed: bool,
     latest: CheckpointSizes,
@@ -102,6 +104,7 @@ impl Policy {
             memory,
             other_stored_bytes: 0,
             full_elsewhere_bytes: u64::MAX,
+            disk_may_be_full: false,
             has_failed: false,
             latest: CheckpointSizes::default(),
             compacted: Revision::default(),

@@ -53,7 +53,9 @@ fn write_bytes_per_s(policy: &Policy, stage: &Stage, cores: u16) -> Option<u64> 
     if policy.awaits_checkpoint() {
         return Some(0);
     }
-    if policy.memory.is_short {
+    // At full speed, clients could take the room that a deletion of their keys needs before
+    // the checkpoint has shown that the disk is full.
+    if policy.memory.is_short || policy.disk_may_be_full {
         return Some(WRITE_BYTES_MIN);
     }
     if stage.is_building() {

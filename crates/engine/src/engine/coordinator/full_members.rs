@@ -22,7 +22,7 @@ use cored_store::redo::FULL_MEMBER;
 
 use super::{Coordinator, Leadership};
 use crate::engine::message::checkpoint::Growth;
-use crate::engine::turn::{Effects, LogEvent};
+use crate::engine::turn::{DiskSpace, Effects, LogEvent};
 use crate::engine::{core::Core, peer_message::PeerMessage};
 use crate::memory::Memory;
 
@@ -185,10 +185,12 @@ impl OwnSpace {
 }
 
 impl Coordinator {
-    pub fn disk_changed(&mut self, core: &mut Core, is_full: bool, fx: &mut Effects) {
+    pub fn disk_changed(&mut self, core: &mut Core, space: DiskSpace, fx: &mut Effects) {
+        let is_full = space == DiskSpace::Full;
         let is_new = is_full && !self.own.space.is_disk_full;
         self.own.space.is_disk_full = is_full;
         if !core.is_stopping() {
+            self.checkpoint.set_disk_may_be_full(core, space == DiskSpace::MayBeFull, fx);
             if is_new {
                 self.checkpoint.disk_full(core, true, fx);
             }

@@ -216,7 +216,8 @@ fn a_single_member_with_a_full_disk_rejects_new_data_until_it_has_space() {
     let mut node = two();
     node.put(0, "a", "1");
     let full = |node: &mut Node, is_full| {
-        node.turn(0, vec![Input::Full(is_full)]);
+        let space = if is_full { DiskSpace::Full } else { DiskSpace::Free };
+        node.turn(0, vec![Input::Disk(space)]);
         node.settle();
     };
     full(&mut node, true);
@@ -241,4 +242,22 @@ fn a_single_member_with_a_full_disk_rejects_new_data_until_it_has_space() {
     let mut node = node.restart();
     alarm(&mut node, 0, Deactivate, no_space, 1);
     assert!(node.call(1, request_put("c")).is_ok(), "the new process has found space");
+}
+
+#[test]
+fn a_disk_that_may_be_full_starts_a_checkpoint_and_delays_writes_but_rejects_none() {
+    let mut node = two();
+    node.put(0, "a", "1");
+    node.turn(0, vec![Input::Disk(DiskSpace::MayBeFull)]);
+    let put = node.send(0, request_put("b"));
+    node.settle();
+    assert!(!node.replies.contains_key(&put), "it is throttled");
+    node.tick(100);
+    assert!(node.replies[&put].is_ok());
+    assert_eq!((get(&mut node, 1), node.builds), (String::new(), 1));
+    node.finish_build();
+    node.turn(0, vec![Input::Disk(DiskSpace::Free)]);
+    node.tick(5000);
+    assert!(node.call(1, request_put("c")).is_ok());
+    assert_eq!(node.builds, 1);
 }

@@ -105,6 +105,15 @@ pub struct Application {
     pub version: u64,
 }
 
+/// Whether a member's disk has room for further writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskSpace {
+    Free,
+    /// By an estimate, the keys that no checkpoint has yet leave no room. A checkpoint will tell.
+    MayBeFull,
+    Full,
+}
+
 #[derive(Debug)]
 pub enum Input {
     Request(RequestId, Request),
@@ -155,8 +164,8 @@ pub enum Input {
     /// was built, or `None` if the build failed. A checkpoint is loaded in steps, and all but the
     /// last yield a partial one. The coordinator then requests the next step as another build.
     Built(Option<Arc<Checkpoint>>),
-    /// To the coordinator: the disk is full, or has space again.
-    Full(bool),
+    /// To the coordinator: the state of the disk has changed.
+    Disk(DiskSpace),
     /// To the coordinator: the member's memory use or its memory limit has changed.
     Memory(Memory),
     /// Stop accepting requests, and finish the pending ones.

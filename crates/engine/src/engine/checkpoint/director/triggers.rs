@@ -79,6 +79,12 @@ impl CheckpointDirector {
         {
             return Some("the cluster is being downgraded");
         }
+        // The disk is measured shortly after a checkpoint. Without new versions, wait for that.
+        if self.policy.disk_may_be_full
+            && (self.policy.grown().memory_bytes > 0 || self.policy.may_shrink(core.now_ms()))
+        {
+            return Some("the disk may be full");
+        }
         if self.moves_since_freeze > 0 {
             return Some("a range has moved");
         }
@@ -120,6 +126,11 @@ impl CheckpointDirector {
                 self.begin(Reason::Request("the disk is full"), core, fx);
             }
         }
+    }
+
+    pub fn set_disk_may_be_full(&mut self, core: &mut Core, may_be_full: bool, fx: &mut Effects) {
+        self.policy.disk_may_be_full = may_be_full;
+        self.update_throttle(core, fx);
     }
 
     pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
