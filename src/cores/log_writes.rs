@@ -22,11 +22,26 @@ impl LogWrites {
         LogWrites { pacer: LogPacer::new(disk), timer: None, seen: *stats }
     }
 
-    pub(super) fn begin_turn<D: Disk>(&mut self, log: &mut Log<D>, now: Instant) {
-        if !self.pacer.is_idle() {
-            self.pacer.advance(now);
-            self.apply(log);
+    /// Returns whether the log was *paced* since the last turn: its records have waited for
+    /// `--disk-iops`, and not for the disk.
+    pub(super) fn begin_turn<D: Disk>(&mut self, log: &mut Log<D>, now: Instant) -> bool {
+        if self.pacer.is_idle() {
+            return false;
         }
+        let is_paced = self.is_paced(log);
+        self.pacer.advance(now);
+        self.apply(log);
+        is_paced
+    }
+
+    /// Records without a write in flight wait either for the slot of their write, or for the next
+    /// segment, whose creation takes slots too. If the disk stalls in a step of that creation, no
+    /// further step takes one. If it has no room for the segment, the limit is not the cause.
+    fn is_paced<D: Disk>(&self, log: &Log<D>) -> bool {
+        if !log.pending() || log.in_flight() > 0 {
+            return false;
+        }
+        self.pacer.holds_back() || (self.pacer.limits_jobs() && !log.is_prepare_blocked())
     }
 
     fn apply<D: Disk>(&self, log: &mut Log<D>) {
@@ -35,21 +50,23 @@ impl LogWrites {
     }
 
     /// Detects started and completed writes from the log's counters. Call after anything that can
-    /// start one.
+    /// start one. Returns whether a write has completed.
     pub(super) fn note<D: Disk>(
         &mut self,
         log: &mut Log<D>,
         metrics: &CoreMetrics,
         now: impl FnOnce() -> Instant,
-    ) {
+    ) -> bool {
         let stats = log.stats();
+        let has_finished = stats.groups_finished != self.seen.groups_finished;
         let has_changed = stats.groups_started != self.seen.groups_started
-            || stats.groups_finished != self.seen.groups_finished
+            || has_finished
             || stats.job_steps != self.seen.job_steps;
         if has_changed {
             self.count(&stats, metrics, now());
             self.apply(log);
         }
+        has_finished
     }
 
     fn count(&mut self, stats: &Stats, metrics: &CoreMetrics, now: Instant) {

@@ -104,6 +104,23 @@ fn leadership_moves_when_the_leaders_disk_stalls() {
 }
 
 #[test]
+fn a_stalled_disk_is_detected_despite_a_limit() {
+    let mut cluster = Cluster::start_many(3, |_| vec!["--disk-iops=500".to_owned()]);
+    let disk = restart_with_failing_disk(&mut cluster, 0);
+    check_stalled_leader(&cluster, || disk.set(Health::Stalled), || disk.set(Health::Healthy));
+}
+
+#[test]
+fn a_write_that_waits_for_the_limit_of_the_disk_is_no_stall() {
+    let flags = ["--disk-iops=100", "--max-request-bytes=30000000", "--election-timeout=3000"];
+    let server = common::Server::start_with(|command| _ = command.args(flags));
+    // With the segments that it needs, this takes at least twice the election timeout.
+    server.put("large", &"v".repeat(24 << 20));
+    let log = server.process.output.text();
+    assert!(!log.contains("the disk has stalled") && !log.contains("commits_stalled"), "{log}");
+}
+
+#[test]
 fn a_follower_with_a_stalled_disk_passes_on_the_renewals_of_any_user() {
     let mut cluster = Cluster::start_with_default_timeouts();
     let disk = restart_with_failing_disk(&mut cluster, 1);

@@ -25,6 +25,8 @@ pub struct EngineConditions {
     looked_ms: u64,
     /// The watermark at the last look, if writes were waiting for it, and for how long they have.
     stalled: Option<(Position, u64)>,
+    /// [`Health::paced_ms`] at the last look.
+    paced_ms: u64,
     /// An earlier watermark of the leader that this follower has not reached, and for how long.
     unreached: Option<(Position, u64)>,
     /// Whether it has not reached the last such watermark in time.
@@ -114,8 +116,9 @@ impl EngineConditions {
     }
 
     fn stalled_ms(&mut self, health: &Health, mut passed_ms: u64) -> u64 {
-        // That time has its own condition.
-        if health.leader.is_none() {
+        let was_paced = health.paced_ms > std::mem::replace(&mut self.paced_ms, health.paced_ms);
+        // The time without a leader has its own condition, and waiting for `--disk-iops` is no fault.
+        if health.leader.is_none() || was_paced {
             passed_ms = 0;
         }
         self.stalled = match (self.stalled, health.awaited_watermark) {
@@ -269,6 +272,21 @@ mod tests {
         let kinds: Vec<&str> = found.iter().map(|it| it.kind.name()).collect();
         assert_eq!(kinds, ["fenced", "corrupt_alarm", "no_space", "no_space", "unknown_alarm"]);
         assert_eq!(found[3].alarm, Some(AlarmMember { member_id: 3, alarm: 1 }));
+    }
+
+    #[test]
+    fn commits_do_not_stall_while_the_log_waits_for_its_limit() {
+        let mut conditions = EngineConditions::default();
+        let mut first_stall = None;
+        for second in 0..20 {
+            let awaited_watermark = Some(Position::default());
+            let health =
+                Health { awaited_watermark, paced_ms: 1000 * second.min(10), ..leader_of(3) };
+            if !conditions.find(&health, &BTreeSet::new(), 1000 * second).is_empty() {
+                first_stall.get_or_insert(second);
+            }
+        }
+        assert_eq!(first_stall, Some(10 + STALLED_ELECTIONS));
     }
 
     #[test]

@@ -29,7 +29,7 @@ const YEARS_MAX: u64 = 7900;
 /// Minimum `--checkpoint-wal-bytes`. Any lower, and every write would trigger a checkpoint.
 const CHECKPOINT_WAL_BYTES_MIN: u64 = 32 << 10;
 
-/// Bounds of `--disk-iops`. Any lower, and the wait for a few writes would look like a stalled disk.
+/// Bounds of `--disk-iops`. Any lower, and a vote could wait for its write until the election is over.
 const DISK_IOPS_MIN: u64 = 100;
 const DISK_IOPS_MAX: u64 = 10_000_000;
 

@@ -306,14 +306,17 @@ impl<D: Disk> DriveLoop<D> {
         }
     }
 
-    /// Tells the engine which records have become durable.
+    /// Tells the engine which records have become durable, or else that the disk has not stalled.
     fn take_durable(&mut self, now: Instant, now_ms: u64) -> Result<(), cored_wal::Error> {
-        self.writes.begin_turn(&mut self.parts.log, now);
+        let is_paced = self.writes.begin_turn(&mut self.parts.log, now);
         let durable = self.parts.log.take_durable(now_ms)?;
         // That may have started the next write.
-        self.writes.note(&mut self.parts.log, &self.parts.metrics, || now);
+        let has_written = self.writes.note(&mut self.parts.log, &self.parts.metrics, || now);
         if let Some(input) = durable {
             self.parts.engine.step(input, now_ms, &mut self.effects);
+        } else if is_paced || has_written {
+            self.parts.log.note_progress(now_ms);
+            self.parts.engine.step(Input::LogProgress { is_paced }, now_ms, &mut self.effects);
         }
         Ok(())
     }

@@ -16,8 +16,8 @@ pub struct CoreLog<D> {
     log: Log<D>,
     retained: SegmentRetention,
     unpersisted: VecDeque<LoggedTurn>,
-    /// When a turn last became durable.
-    durable_ms: u64,
+    /// When a turn last became durable, or [`CoreLog::note_progress`] was last called.
+    progress_ms: u64,
 }
 
 struct LoggedTurn {
@@ -28,7 +28,7 @@ struct LoggedTurn {
 
 impl<D: Disk> CoreLog<D> {
     pub(super) fn new(log: Log<D>, retained: SegmentRetention) -> CoreLog<D> {
-        CoreLog { log, retained, unpersisted: VecDeque::new(), durable_ms: 0 }
+        CoreLog { log, retained, unpersisted: VecDeque::new(), progress_ms: 0 }
     }
 
     /// Takes a turn's records from `fx`, and starts to write them. Never blocks.
@@ -67,9 +67,14 @@ impl<D: Disk> CoreLog<D> {
         let mut latest = None;
         while let Some(logged) = self.unpersisted.pop_front_if(|logged| logged.last <= durable) {
             latest = Some(logged.turn);
-            self.durable_ms = now_ms;
+            self.progress_ms = now_ms;
         }
         Ok(latest.map(Input::Persisted))
+    }
+
+    /// Restarts the time of [`CoreLog::waiting_since_ms`]; see [`Input::LogProgress`].
+    pub fn note_progress(&mut self, now_ms: u64) {
+        self.progress_ms = now_ms;
     }
 
     /// The number of turns whose records are not durable yet.
@@ -80,7 +85,7 @@ impl<D: Disk> CoreLog<D> {
     /// Since when the oldest of those turns has waited for its write. Records queued behind another
     /// write are timed from when that write completed.
     pub fn waiting_since_ms(&self) -> Option<u64> {
-        self.unpersisted.front().map(|logged| logged.at_ms.max(self.durable_ms))
+        self.unpersisted.front().map(|logged| logged.at_ms.max(self.progress_ms))
     }
 
     /// Starts to recycle the segments that a checkpoint with these cuts has made obsolete.

@@ -235,6 +235,12 @@ impl<'a> LogPacer<'a> {
         self.step_slot_end.is_some() || self.pause_end.is_some() && !is_behind
     }
 
+    /// Whether the limit holds back the next step of a job. Also true in the first turn after each
+    /// step's slot, before [`LogPacer::advance`].
+    pub fn limits_jobs(&self) -> bool {
+        self.step_slot_end.is_some()
+    }
+
     /// When the core must take a turn. `has_records` says that some wait for a write.
     pub fn turn_due(&self, has_records: bool) -> Option<Instant> {
         let write_due = if has_records { self.write_slot_end } else { None };

@@ -32,6 +32,8 @@ pub struct Health {
     pub leader_watermark: Option<Position>,
     /// When this follower last received or applied a part of a large revision.
     pub last_part_ms: u64,
+    /// When one of this member's logs last waited for `--disk-iops`.
+    pub paced_ms: u64,
     /// Whether lane 0 has a later term than the last epoch that this member has applied (R6).
     pub is_epoch_pending: bool,
     pub election_ms: u64,
@@ -77,6 +79,7 @@ impl Engine {
             watermark,
             leader_watermark: core.follows().then(|| coordinator.follower.upto()),
             last_part_ms: core.order.large_revision().last_part_ms(),
+            paced_ms: core.order.paced_ms(),
             is_epoch_pending,
             request_ms: core.timeouts.request_ms,
             election_ms: core.timeouts.election_ms,

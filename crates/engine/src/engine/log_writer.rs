@@ -45,8 +45,10 @@ pub struct LogWriter {
     unpersisted: VecDeque<UnpersistedTurn>,
     /// The total size of the entries in `unpersisted`.
     waiting_bytes: usize,
-    /// When the last write completed.
-    persisted_ms: u64,
+    /// When a write last completed, or the log was last paced.
+    progress_ms: u64,
+    /// When the log last waited for `--disk-iops`, or 0.
+    pub paced_ms: u64,
     /// The latest membership version that this log records as committed.
     members_version: u64,
     /// The turn that logged the commit of `members_version`.
@@ -102,7 +104,7 @@ impl LogWriter {
     /// Called when all records up to and including `turn` are durable. Acknowledges their readies
     /// and sends the deferred messages.
     pub fn persisted(&mut self, core: &mut Core, turn: u64, fx: &mut Effects) {
-        self.persisted_ms = core.now_ms();
+        self.progress_ms = core.now_ms();
         self.comparison.persisted(turn, core.now_ms());
         while let Some(durable) = self.unpersisted.pop_front_if(|oldest| oldest.turn <= turn) {
             self.waiting_bytes -= durable.entry_bytes;
@@ -112,6 +114,15 @@ impl LogWriter {
             fx.peers.extend(durable.messages);
         }
         debug_assert!(!self.is_idle() || self.waiting_bytes == 0, "an idle log has a backlog");
+    }
+
+    /// Handles [`Input::LogProgress`](crate::Input::LogProgress).
+    pub fn progressed(&mut self, now_ms: u64, is_paced: bool) {
+        self.progress_ms = now_ms;
+        if is_paced {
+            self.paced_ms = now_ms;
+            self.comparison.discard_sample();
+        }
     }
 
     /// Whether this follower drops the entries in `message` because its disk backlog is too large.
@@ -192,7 +203,7 @@ impl LogWriter {
     /// index, and the first write after each tick carries the watermark. A single member skips
     /// this: after a restart it elects itself, which commits all its entries.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
-        let has_paused = self.is_idle() && core.now_ms() >= self.persisted_ms + COMMIT_DELAY_MS;
+        let has_paused = self.is_idle() && core.now_ms() >= self.progress_ms + COMMIT_DELAY_MS;
         if core.members.is_alone {
             self.has_new_commits = false;
         } else if has_paused && self.has_new_commits {
@@ -325,11 +336,12 @@ impl LogWriter {
 
     /// Whether a write is pending, and none has completed within an election timeout. The timeout
     /// restarts with each completed write. Otherwise a disk that is merely slow would count as
-    /// stalled, because records also wait for the write before theirs.
+    /// stalled, because records also wait for the write before theirs. Nor does the timeout run
+    /// while the log waits for `--disk-iops`, because the disk has no write to complete then.
     pub fn is_stalled(&self, now_ms: u64, raft_tick_ms: u64) -> bool {
         let timeout_ms = ELECTION_TICKS as u64 * raft_tick_ms;
         let Some(oldest) = self.unpersisted.front() else { return false };
-        now_ms >= oldest.since_ms.max(self.persisted_ms) + timeout_ms
+        now_ms >= oldest.since_ms.max(self.progress_ms) + timeout_ms
     }
 
     /// Called when this member steps down as leader.

@@ -236,6 +236,7 @@ impl Engine {
                 });
             }
             Input::Persisted(turn) => self.log.persisted(core, turn, fx),
+            Input::LogProgress { is_paced } => self.log.progressed(core.now_ms(), is_paced),
             Input::Read(id, values) => core.value_reads.read_done(id, values),
             Input::Tick { logged_bytes, busy_us } => {
                 self.reports.busy_us += busy_us;

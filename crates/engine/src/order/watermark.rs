@@ -90,6 +90,7 @@ pub struct Order {
     feeds: Mutex<Vec<Feed>>,
     /// Until this time, one of this member's logs counts as stalled.
     stalled_until_ms: AtomicU64,
+    paced_ms: AtomicU64,
 
     // Other shared state. Each has its own module.
     lanes: LaneProgress,
@@ -114,6 +115,7 @@ impl Order {
             awaited: (0..cores).map(|_| CachePadded(AwaitedPosition::none())).collect(),
             feeds: Mutex::new(vec![Feed::default(); usize::from(cores)]),
             stalled_until_ms: AtomicU64::new(0),
+            paced_ms: AtomicU64::new(0),
             lanes: LaneProgress::new(lanes, cores),
             checkpoints: CheckpointSignals::default(),
             large_revision: LargeRevision::default(),
@@ -301,6 +303,16 @@ impl Order {
 
     pub fn is_stalled(&self, now_ms: u64) -> bool {
         now_ms < self.stalled_until_ms.load(Relaxed)
+    }
+
+    /// Reports when a log last waited for `--disk-iops`.
+    pub fn note_paced(&self, at_ms: u64) {
+        self.paced_ms.fetch_max(at_ms, Relaxed);
+    }
+
+    /// When one of this member's logs last waited for `--disk-iops`, or 0. At most a tick old.
+    pub fn paced_ms(&self) -> u64 {
+        self.paced_ms.load(Relaxed)
     }
 
     pub fn lanes(&self) -> &LaneProgress {

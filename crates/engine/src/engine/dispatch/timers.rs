@@ -63,6 +63,7 @@ impl Engine {
         if self.log.is_stalled(core.now_ms(), raft_tick_ms) {
             core.order.note_stall(core.now_ms());
         }
+        core.order.note_paced(self.log.paced_ms);
         if self.forwarding.tick(core, fx) || serves_alone {
             self.start_waiting(fx);
         }

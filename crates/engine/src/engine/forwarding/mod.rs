@@ -537,6 +537,9 @@ fn timed_out(core: &Core) -> Vec<RequestId> {
     let is_due = |waiting: &FollowerRequest| {
         now_ms >= waiting.since_ms.max(last_part_ms) + core.timeouts.request_ms
     };
+    // While this member's logs wait for `--disk-iops`, the leader's writes arrive, but are queued. A
+    // request that has reached the leader waits behind them, as it would for the leader's own client.
+    let is_paced = now_ms < core.order.paced_ms() + core.timeouts.request_ms;
     let requests = &core.replies.as_follower;
     let mut timed_out = Vec::new();
     // The IDs of client requests ascend in arrival order, so the oldest come first.
@@ -544,7 +547,8 @@ fn timed_out(core: &Core) -> Vec<RequestId> {
         if is_forwarded(id) || !is_due(waiting) {
             break;
         }
-        if waiting.stage != RequestStage::Runs {
+        let is_queued = is_paced && waiting.stage != RequestStage::Waits;
+        if waiting.stage != RequestStage::Runs && !is_queued {
             timed_out.push(id);
         }
     }

@@ -97,6 +97,11 @@ impl DiskComparison {
         }
     }
 
+    /// Called when the log has waited for `--disk-iops`. The sample then says nothing about the disk.
+    pub fn discard_sample(&mut self) {
+        self.compared = None;
+    }
+
     /// Notifies the coordinator if another member should lead. Called on every Raft tick.
     /// `is_stalled` is set if a log write is pending, and none has completed for an election
     /// timeout.

@@ -145,6 +145,12 @@ pub enum Input {
     /// All records up to and including those of the turn with this number (`Effects::turn`) are
     /// durable.
     Persisted(u64),
+    /// No further turn is durable, but the disk has not stalled: one of the several writes of a large
+    /// turn has completed, or the log is paced.
+    LogProgress {
+        /// Whether the records have waited for this member's own `--disk-iops` until now.
+        is_paced: bool,
+    },
     /// The result of one of [`Effects::reads`], or `None` if it has failed.
     Read(ValueReadId, Option<HeldValues>),
     /// Sent about every 100 ms, or once a second to an idle core.
