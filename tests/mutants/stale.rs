@@ -36,7 +36,7 @@ pub const SINGLE: &[Mutant] = &[
         name: "the counts of a prefix survive a rollback",
         rule: "R7",
         file: "crates/store/src/mvcc/compact.rs",
-        replace: "self.restart_tallies();",
+        replace: "self.invalidate_tallies();",
         with: "",
     },
     Mutant {

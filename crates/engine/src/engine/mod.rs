@@ -412,6 +412,7 @@ impl Engine {
             && self.backpressure.is_empty()
             && self.work.is_empty()
             && self.core.value_reads.is_empty()
+            && self.core.awaiting_counts.is_empty()
             && self.forwarding.can_exit(&self.core)
             && self.coordinator.as_ref().is_none_or(|coordinator| coordinator.is_quiet(&self.core))
     }
@@ -572,7 +573,7 @@ impl Engine {
             self.watches.update_pin(&self.core);
         }
         self.garbage.collect(&mut self.core, fx);
-        self.core.count_prefixes();
+        self.core.count_prefixes(fx);
     }
 
     fn stop(&mut self, fx: &mut Effects) {

@@ -53,8 +53,9 @@ impl Shard {
     /// `batch`.
     ///
     /// Returns `Ok(None)` if it needs a value that is [not in
-    /// memory](cored_store::mvcc::Store::read_value) (R17). In that case and on error, nothing has
-    /// changed and no position was taken.
+    /// memory](cored_store::mvcc::Store::read_value) (R17), or the usage of a prefix that is [still
+    /// being counted](Growth::awaits_count). In these cases and on error, nothing has changed and no
+    /// position was taken.
     pub fn put(
         &mut self,
         put: &pb::PutRequest,
@@ -74,6 +75,9 @@ impl Shard {
             let growth = Growth::of_put(&self.store, put);
             if !context.allowance.may_keep(growth.kept_bytes as usize) {
                 return Err(TxnError::RecordTooLarge);
+            }
+            if growth.awaits_count() {
+                return Ok(None);
             }
             growth.check(|bytes| context.usage.make_space(bytes))?;
             kept_bytes = growth.kept_bytes;
@@ -163,6 +167,9 @@ impl Shard {
         let mut growth = Growth::default();
         if self.store.has_limited_prefixes() || !cost::kept_puts(request).is_empty() {
             growth.add(&self.store, &plan.operations(request), &[KeyRange::all()], &self.limits);
+            if growth.awaits_count() {
+                return Ok(None);
+            }
             growth.check(|bytes| context.usage.make_space(bytes))?;
         }
         let mut view = ShardState::new(self, context);

@@ -18,7 +18,7 @@ use cored_store::lease;
 use cored_store::limits::Limits;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::mvcc::{HeldValues, MissingValues, MovedLayers, ReplacedLayers, Store};
-use cored_store::tenants::Tenants;
+use cored_store::tenants::{Recount, Tenants};
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use cored_store::watch::{MovedWatchers, Registry};
 
@@ -54,6 +54,8 @@ pub struct MovedKeys {
     pub layers: MovedLayers,
     leases: lease::MovedBindings,
     watchers: MovedWatchers,
+    /// See [`Store::hold_tallies`].
+    _recounts: Vec<Recount>,
 }
 
 impl Shard {
@@ -167,6 +169,7 @@ impl Shard {
             layers,
             leases: self.attached.export(range),
             watchers: self.registry.export(range),
+            _recounts: self.store.hold_tallies(),
         }
     }
 

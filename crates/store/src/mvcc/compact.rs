@@ -81,7 +81,7 @@ impl Store {
         assert!(through >= self.collected.upto, "{through:?} is already garbage collected");
         assert!(through >= self.floor, "{through:?} is below a sealed layer or the checkpoint");
         debug_assert!(!self.counts.has_any_above(through), "an uncommitted revision was counted");
-        self.restart_tallies();
+        self.invalidate_tallies();
         while self.active.pop_above(through).is_some() {}
         self.highest = self.highest.min(through);
         self.check_invariants();

@@ -86,7 +86,7 @@ impl Store {
         assert!(empty, "the store has versions already");
         self.highest = self.highest.max(checkpoint.at());
         self.floor = checkpoint.at();
-        self.restart_tallies();
+        self.invalidate_tallies();
         self.checkpoint.set(checkpoint, self.collected());
         self.check_invariants();
     }

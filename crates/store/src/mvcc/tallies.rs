@@ -1,9 +1,14 @@
 //! Counts a store's live keys and their bytes under each [limited prefix](crate::tenants), and adds
 //! them to the prefix's *meters*, which sum the usage over all of the member's stores.
 //!
-//! A *tally* is the count for one prefix. It is initialized by a scan that is spread over several
-//! turns. A write updates the tally only if the scan has already passed its key, since the scan
-//! will count the later keys itself. A range move or a rollback restarts the scan.
+//! A *tally* is the store's part of the meters of one prefix. Every write updates it. A *scan*, which
+//! is spread over several turns, counts the keys that the store really has, and then corrects it:
+//!
+//! ```text
+//! cause of the scan                   the meters until all scans have finished
+//! a range move                        exact, because the member has the same keys as before
+//! a new limit, a restart, a rollback  unknown, so writes that grow the prefix wait
+//! ```
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -11,7 +16,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{Store, VersionRef};
-use crate::tenants::{PREFIX_KINDS, Tenant, Tenants, prefixes_of};
+use crate::tenants::{PREFIX_KINDS, Recount, Tenant, Tenants, prefixes_of};
 use crate::types::{KeyRange, Revision, prefix_end};
 
 #[derive(Default)]
@@ -24,8 +29,15 @@ pub(super) struct Tallies {
 struct Tally {
     tenant: Tenant,
     usage: Cell<Usage>,
-    /// The first key that the scan has not passed. `None` once the scan is complete.
-    next: Option<Vec<u8>>,
+    scan: Option<Scan>,
+}
+
+struct Scan {
+    /// The first key that the scan has not passed.
+    next: Vec<u8>,
+    /// The current usage of the keys before `next`.
+    found: Cell<Usage>,
+    recount: Recount,
 }
 
 /// Live keys and their key and value bytes, or a change in them.
@@ -43,39 +55,51 @@ impl Usage {
             None => Usage::default(),
         }
     }
+
+    fn plus(self, other: Usage) -> Usage {
+        Usage { bytes: self.bytes + other.bytes, keys: self.keys + other.keys }
+    }
+
+    fn minus(self, other: Usage) -> Usage {
+        Usage { bytes: self.bytes - other.bytes, keys: self.keys - other.keys }
+    }
 }
 
 impl Tally {
     fn add(&self, change: Usage) {
-        let Usage { bytes, keys } = self.usage.get();
-        self.usage.set(Usage { bytes: bytes + change.bytes, keys: keys + change.keys });
+        self.usage.set(self.usage.get().plus(change));
         let [bytes_kind, keys_kind] = PREFIX_KINDS;
         self.tenant.meters[bytes_kind].add(change.bytes);
         self.tenant.meters[keys_kind].add(change.keys);
     }
 
-    /// Sets the scan's next key, and tells the meters if the scan starts or finishes.
-    fn set_next(&mut self, next: Option<Vec<u8>>) {
-        for kind in PREFIX_KINDS {
-            match (&self.next, &next) {
-                (None, Some(_)) => self.tenant.meters[kind].begin_recount(),
-                (Some(_), None) => self.tenant.meters[kind].end_recount(),
-                _ => {}
-            }
-        }
-        self.next = next;
+    /// Starts or restarts the scan.
+    fn begin_scan(&mut self, prefix: &[u8]) -> &Recount {
+        let recount = Recount::begin(&self.tenant.meters);
+        let scan = Scan { next: prefix.to_vec(), found: Cell::default(), recount };
+        &self.scan.insert(scan).recount
     }
 
-    fn clear(&self) {
-        let Usage { bytes, keys } = self.usage.get();
-        self.add(Usage { bytes: -bytes, keys: -keys });
+    /// Adds the keys that the scan has `found` before `next`, or in the rest of the prefix.
+    fn continue_scan(&mut self, found: Usage, next: Option<Vec<u8>>) {
+        let scan = self.scan.as_mut().expect("a scan is in progress");
+        let found = scan.found.get().plus(found);
+        if let Some(next) = next {
+            scan.found.set(found);
+            scan.next = next;
+            return;
+        }
+        let missing = found.minus(self.usage.replace(found));
+        let [bytes_kind, keys_kind] = PREFIX_KINDS;
+        scan.recount.correct(bytes_kind, missing.bytes);
+        scan.recount.correct(keys_kind, missing.keys);
+        self.scan = None;
     }
 }
 
 impl Drop for Tally {
     fn drop(&mut self) {
-        self.set_next(None);
-        self.clear();
+        self.add(Usage::default().minus(self.usage.get()));
     }
 }
 
@@ -89,8 +113,8 @@ impl Store {
                 existing.tenant = tenant.clone();
                 existing
             } else {
-                let mut new = Tally { tenant: tenant.clone(), usage: Cell::default(), next: None };
-                new.set_next(Some(prefix.to_vec()));
+                let mut new = Tally { tenant: tenant.clone(), usage: Cell::default(), scan: None };
+                new.begin_scan(prefix).invalidate();
                 scanning.push(prefix.clone());
                 new
             };
@@ -118,8 +142,8 @@ impl Store {
             && let Some(prefix) = self.tallies.scanning.pop()
         {
             let tally = self.tallies.by_prefix.get(&prefix);
-            let Some(start) = tally.and_then(|tally| tally.next.clone()) else { continue };
-            let (usage, next) = self.count_from(&prefix, start, keys_max);
+            let Some(scan) = tally.and_then(|tally| tally.scan.as_ref()) else { continue };
+            let (usage, next) = self.count_from(&prefix, scan.next.clone(), keys_max);
             if next.is_some() {
                 keys_max = 0;
                 self.tallies.scanning.push(prefix.clone());
@@ -127,8 +151,7 @@ impl Store {
                 keys_max = keys_max.saturating_sub(usage.keys as usize + 1);
             }
             let tally = self.tallies.by_prefix.get_mut(&prefix).expect("just seen");
-            tally.add(usage);
-            tally.set_next(next);
+            tally.continue_scan(usage, next);
         }
         self.is_counting_prefixes()
     }
@@ -136,7 +159,7 @@ impl Store {
     /// Asserts that each finished tally is exact. O(keys under the prefixes).
     pub fn check_tallies(&self) {
         for (prefix, tally) in &self.tallies.by_prefix {
-            if tally.next.is_some() {
+            if tally.scan.is_some() {
                 continue;
             }
             let (usage, _) = self.count_from(prefix, prefix.to_vec(), usize::MAX);
@@ -153,21 +176,38 @@ impl Store {
             return;
         }
         for (_, tally) in prefixes_of(&self.tallies.by_prefix, key) {
-            if tally.next.as_deref().is_none_or(|next| key < next) {
-                let old = Usage::of(key, self.latest(key).map(|latest| latest.value.len()));
-                let new = Usage::of(key, value_bytes);
-                tally.add(Usage { bytes: new.bytes - old.bytes, keys: new.keys - old.keys });
+            let old = Usage::of(key, self.latest(key).map(|latest| latest.value.len()));
+            let change = Usage::of(key, value_bytes).minus(old);
+            tally.add(change);
+            // The scan will count the later keys itself.
+            if let Some(scan) = &tally.scan
+                && key < scan.next.as_slice()
+            {
+                scan.found.set(scan.found.get().plus(change));
             }
         }
     }
 
+    /// Call when the store gives up a range, and keep the result until the new owner has the range.
+    /// Otherwise this store could finish its scan and correct the meters before that one has begun.
+    pub fn hold_tallies(&self) -> Vec<Recount> {
+        self.tallies.by_prefix.values().map(|tally| Recount::begin(&tally.tenant.meters)).collect()
+    }
+
+    /// Restarts the scans, because keys have moved between this store and another one.
     pub(super) fn restart_tallies(&mut self) {
         let Tallies { by_prefix, scanning } = &mut self.tallies;
         *scanning = by_prefix.keys().cloned().collect();
         for (prefix, tally) in by_prefix {
-            // Start the scan first, so that the meters keep reporting at least the old usage.
-            tally.set_next(Some(prefix.to_vec()));
-            tally.clear();
+            tally.begin_scan(prefix);
+        }
+    }
+
+    /// Restarts the scans, because the member's keys have changed without a write.
+    pub(super) fn invalidate_tallies(&mut self) {
+        self.restart_tallies();
+        for scan in self.tallies.by_prefix.values().filter_map(|tally| tally.scan.as_ref()) {
+            scan.recount.invalidate();
         }
     }
 

@@ -1,17 +1,18 @@
 //! Measures how much of each limit is used on one member. A limit's *subject* is the user name or
 //! key prefix to which it applies.
 //!
-//! All cores share the meters. The atomics do not synchronize any other memory, so all accesses are
-//! relaxed.
+//! All cores share the meters. Except for `Meter::is_unknown`, the atomics do not synchronize any
+//! other memory, so their accesses are relaxed.
 
 use std::collections::BTreeMap;
 use std::ops::Index;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
 
-use super::{KINDS, Kind, rejection};
+use super::{KINDS, Kind, PREFIX_KINDS, rejection};
 
 /// The burst that a rate limit allows. An idle user may immediately use as much as its rate permits
 /// in this time.
@@ -60,23 +61,28 @@ pub struct Meter {
     due_ns: AtomicU64,
     /// The same for lease renewals alone; see [`Meter::pace_renewal`].
     renewals_due_ns: AtomicU64,
-    /// For a prefix limit: the number of shards in a *recount*. A shard scans its keys under the
-    /// prefix when the limit is new, and again after a range move or a rollback.
-    recounts: AtomicI64,
-    /// The usage when the latest recount began. `used()` returns at least this during a recount,
-    /// because the count is then incomplete.
-    before_recount: AtomicI64,
+    /// For a prefix limit: set while `used` lacks keys that the shards are still counting.
+    is_unknown: AtomicBool,
+    recounts: Mutex<Recounts>,
+}
+
+/// The [`Recount`]s that are in progress for one meter.
+#[derive(Debug, Default)]
+struct Recounts {
+    running: usize,
+    /// What the finished ones have found to be missing from `Meter::used`.
+    correction: i64,
 }
 
 impl Meter {
     /// The current usage. For a rate limit, it is the total amount charged so far.
     pub fn used(&self) -> i64 {
-        let used = self.used.load(Relaxed);
-        if self.recounts.load(Relaxed) > 0 {
-            used.max(self.before_recount.load(Relaxed))
-        } else {
-            used
-        }
+        self.used.load(Relaxed)
+    }
+
+    /// Whether [`Meter::used`] is complete. If not, it must neither admit nor reject a write.
+    pub fn is_known(&self) -> bool {
+        !self.is_unknown.load(Acquire)
     }
 
     pub fn add(&self, amount: i64) {
@@ -126,15 +132,48 @@ impl Meter {
         self.renewals_due_ns.store(0, Relaxed);
     }
 
-    /// Called when a shard starts a recount. Until the matching [`Meter::end_recount`],
-    /// [`Meter::used`] does not fall below its current value.
-    pub(crate) fn begin_recount(&self) {
-        self.before_recount.store(self.used(), Relaxed);
-        self.recounts.fetch_add(1, Relaxed);
+    fn recounts(&self) -> MutexGuard<'_, Recounts> {
+        self.recounts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One shard's count of its keys under a prefix, until this is dropped. The corrections of
+/// overlapping recounts take effect together, once the last of them has finished. After a range move,
+/// the old owner finds fewer keys and the new owner as many more, so the meters never change.
+#[derive(Debug)]
+pub struct Recount(Arc<Meters>);
+
+impl Recount {
+    pub(crate) fn begin(meters: &Arc<Meters>) -> Recount {
+        for kind in PREFIX_KINDS {
+            meters[kind].recounts().running += 1;
+        }
+        Recount(Arc::clone(meters))
     }
 
-    pub(crate) fn end_recount(&self) {
-        self.recounts.fetch_sub(1, Relaxed);
+    /// Declares the meters to be wrong until all recounts have finished.
+    pub(crate) fn invalidate(&self) {
+        for kind in PREFIX_KINDS {
+            self.0[kind].is_unknown.store(true, Release);
+        }
+    }
+
+    pub(crate) fn correct(&self, kind: Kind, amount: i64) {
+        self.0[kind].recounts().correction += amount;
+    }
+}
+
+impl Drop for Recount {
+    fn drop(&mut self) {
+        for kind in PREFIX_KINDS {
+            let meter = &self.0[kind];
+            let mut recounts = meter.recounts();
+            recounts.running -= 1;
+            if recounts.running == 0 {
+                meter.add(std::mem::take(&mut recounts.correction));
+                meter.is_unknown.store(false, Release);
+            }
+        }
     }
 }
 

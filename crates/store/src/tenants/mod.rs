@@ -25,7 +25,7 @@ use bytes::Bytes;
 pub use cored_proto::coredpb::Limit;
 pub use cored_proto::coredpb::limit::Kind;
 
-pub use meter::{Meter, MeterTable, Meters, WatcherQuota, WatcherSlot};
+pub use meter::{Meter, MeterTable, Meters, Recount, WatcherQuota, WatcherSlot};
 
 const KINDS: [Kind; 6] =
     [Kind::Requests, Kind::WriteBytes, Kind::Watchers, Kind::Leases, Kind::Bytes, Kind::Keys];

@@ -87,6 +87,19 @@ impl Growth {
         }
     }
 
+    /// Whether the write would grow a prefix whose usage is still being counted. It must then wait,
+    /// because [`Growth::check`] could admit it beyond the limit.
+    pub fn awaits_count(&self) -> bool {
+        for PrefixGrowth { tenant, bytes, keys } in self.prefixes.values() {
+            for (kind, change) in [(Kind::Bytes, *bytes), (Kind::Keys, *keys)] {
+                if change > 0 && tenant.max(kind).is_some() && !tenant.meters[kind].is_known() {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
     /// Fails if the write would grow a prefix beyond a limit, or if `has_space` reports that the
     /// values kept by `ignore_value` exceed the quota. The bytes in the request itself are not
     /// checked against the quota here, because the API does that.

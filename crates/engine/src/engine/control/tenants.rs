@@ -6,6 +6,8 @@ use cored_store::auth::ROOT;
 use cored_store::tenants::{Kind, Limit, Tenants};
 
 use crate::engine::core::{Core, LaneState};
+use crate::engine::message::requests::Message;
+use crate::engine::turn::Effects;
 
 /// The number of keys that a core counts per turn. The keys under a prefix must be counted when the
 /// prefix gets a limit, and after a range move.
@@ -48,14 +50,29 @@ impl Core {
 
     /// Continues counting the keys under prefixes that have a limit. Each call counts up to
     /// `COUNTED_KEYS_MAX` keys in one shard, and requests another turn to continue.
-    pub fn count_prefixes(&mut self) {
+    pub fn count_prefixes(&mut self, fx: &mut Effects) {
         if self.tenants.iter().next().is_none() {
             return;
         }
-        let is_due = |state: &LaneState| state.shard.store().is_counting_prefixes();
-        if let Some(index) = self.lanes.iter().position(is_due) {
-            self.lanes[index].shard.count_prefixes(COUNTED_KEYS_MAX);
-            self.want_turn();
+        // A range that is on its way is in no shard. If its new owner finished before it has arrived,
+        // a prefix that has just got its limit would count as known without those keys.
+        let is_due = |state: &LaneState| {
+            state.shard.store().is_counting_prefixes() && state.arriving.is_none()
+        };
+        let Some(index) = self.lanes.iter().position(is_due) else { return };
+        self.lanes[index].shard.count_prefixes(COUNTED_KEYS_MAX);
+        self.want_turn();
+        if !self.lanes.iter().any(is_due) {
+            self.retry_awaiting_counts(fx);
+        }
+    }
+
+    /// Starts the writes again that wait for the usage of a prefix. Called when this core has counted
+    /// its keys, and on every tick, because another core may be the last to finish.
+    pub fn retry_awaiting_counts(&mut self, fx: &mut Effects) {
+        for (origin, request) in std::mem::take(&mut self.awaiting_counts) {
+            // Their keys may have moved meanwhile, so the client's core routes them again.
+            self.send(origin.core, Message::WrongOwner { id: origin.id, request }, fx);
         }
     }
 }

@@ -58,7 +58,7 @@ use crate::engine::{
 };
 use crate::lane::ELECTION_TICKS;
 use crate::order::{Order, Role, RoleRequests};
-use crate::request::{Error, Reply, ReplyBody, RequestId};
+use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
 use crate::shard::Context;
 use crate::timeouts::Timeouts;
 use cursor::Cursor;
@@ -114,6 +114,9 @@ pub(super) struct Core {
     pub(super) replies: Replies,
     pub(super) waiting: WaitQueue,
     pub(super) value_reads: ValueReads,
+    /// The writes that would grow a prefix whose usage is still being counted. They hold no latches.
+    /// The limit on the requests in flight bounds this list.
+    pub(super) awaiting_counts: Vec<(Origin, Request)>,
     next_operation: u64,
 
     // The current turn.
@@ -157,6 +160,7 @@ impl Core {
             replies: Replies::new(),
             waiting: WaitQueue::default(),
             value_reads: ValueReads::default(),
+            awaiting_counts: Vec::new(),
             next_operation: 1,
             turn: TurnState::new(&settings.limits),
             mailbox: Mailbox::default(),

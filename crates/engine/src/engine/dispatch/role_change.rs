@@ -153,6 +153,7 @@ impl Engine {
         let core = &mut self.core;
         probe_if("a leader rolls back writes", core.order.counter().revision > at);
         core.waiting.leave();
+        core.awaiting_counts.clear();
         core.cursor.skip_unapplied();
         self.watches.drop_above(at);
         self.reads.drop_above(at);

@@ -281,6 +281,10 @@ impl CrossShardTransactions {
         if !core.lanes[lane_index].proposals.has_capacity() {
             return self.reject(core, op, Error::TooManyRequests, fx);
         }
+        if growth.awaits_count() {
+            let waiting = self.end(core, op, fx);
+            return core.awaiting_counts.push(waiting);
+        }
         let admitted = core.control.auth.admit(origin.id.permit);
         let rejected = core.control.rejection(request).or(admitted.err().map(Error::from));
         let checked = match rejected {

@@ -125,7 +125,9 @@ impl Core {
         let missing = state.shard.end_attempt();
         let (gate, response) = match outcome {
             Ok(None) => {
-                let missing = missing.expect("a write stops only for a missing value");
+                let Some(missing) = missing else {
+                    return self.awaiting_counts.push((origin, request));
+                };
                 let lane = state.lane();
                 return self.await_values(lane, origin, request, missing, fx);
             }

@@ -121,3 +121,66 @@ fn kept_values_count_toward_the_quota_within_one_turn() {
     node.settle();
     assert_eq!((100..110).filter(|id| node.replies[&(0, *id)].is_ok()).count(), 3);
 }
+
+/// More keys than a core counts in several turns.
+const MANY: i64 = 10_000;
+
+/// All keys are in the shard of core 0.
+fn with_many_keys() -> Node {
+    let mut node = Node::new(2, 2);
+    for key in 0..MANY {
+        node.put(0, &format!("t/{key:04}"), "");
+    }
+    node
+}
+
+fn new_key(key: &str) -> Request {
+    Request::Put(pb::PutRequest { key: key.to_owned().into(), ..Default::default() })
+}
+
+/// Sends a request in each turn of each core. Returns how many have succeeded in the end.
+fn count_accepted(node: &mut Node, request: impl Fn(usize) -> Request) -> usize {
+    let mut sent = Vec::new();
+    for number in 0..40 {
+        sent.push(node.send(number % 2, request(number)));
+        node.persist_and_turn(number % 2);
+    }
+    node.settle();
+    node.tick(100);
+    let results = sent.iter().map(|id| node.replies[id].clone().map(drop));
+    results.filter(|result| !is_full(result.clone())).inspect(|it| assert_eq!(*it, Ok(()))).count()
+}
+
+#[test]
+fn a_prefix_keeps_its_limit_during_a_move() {
+    let mut node = with_many_keys();
+    set(&mut node, Kind::Keys, "t/", MANY + 3);
+    node.move_range("t/0010", None, 1);
+    assert_eq!(count_accepted(&mut node, |number| new_key(&format!("t/-{number}"))), 3);
+    assert_eq!(used(&node), [MANY + 3]);
+}
+
+#[test]
+fn writes_that_grow_a_prefix_wait_until_its_keys_are_counted() {
+    let across_shards = |number| {
+        let success = vec![put_op("a", 0), put_op(&format!("t/x{number}"), 0)];
+        Request::Txn(pb::TxnRequest { success, ..Default::default() })
+    };
+    let put = |number| new_key(&format!("t/x{number}"));
+    let requests: [&dyn Fn(usize) -> Request; 2] = [&put, &across_shards];
+    let mut node = with_many_keys();
+    node.move_range("t/x", None, 1);
+    node.settle();
+    for request in requests {
+        let limit =
+            Limit { kind: Kind::Keys.into(), subject: "t/".into(), max: MANY, ..Limit::default() };
+        let id = node.send(0, Request::Limits(vec![limit]));
+        while !node.replies.contains_key(&id) {
+            (0..2).for_each(|core| node.persist_and_turn(core));
+        }
+        assert!(used(&node)[0] < MANY, "the keys are still being counted");
+        assert_eq!(count_accepted(&mut node, request), 0);
+        assert_eq!(used(&node), [MANY]);
+        set(&mut node, Kind::Keys, "t/", -1);
+    }
+}

@@ -6,6 +6,7 @@ use super::super::{HashWalk, Store};
 use super::Checkpoints;
 use super::transcripts::{NONE, collect_all, delete, history, put, range, scan};
 use crate::tenants::{Kind, Limit, MeterTable, Table, Tenants};
+use crate::types::LeaseId;
 use crate::types::{KeyRange, Revision};
 
 /// A store frozen at revision 5. `a` is written on both sides of the freeze, `b` is deleted after
@@ -146,6 +147,25 @@ fn a_prefix_is_recounted_after_a_range_move() {
     hand_over(&mut from, &mut to, &range("a", "b"));
     assert!(!to.count_prefixes(usize::MAX));
     assert_eq!(tenants.report()[0].used, 1);
+}
+
+#[test]
+fn the_usage_of_a_prefix_is_unknown_after_a_start_and_after_a_rollback() {
+    let mut table = Table::default();
+    table.apply(&[Limit { kind: Kind::Keys.into(), max: 10, ..Limit::default() }]);
+    let tenants = Tenants::new(&table, &MeterTable::default(), []);
+    let meter = &tenants.get(b"").expect("it has a limit").meters[Kind::Keys];
+    let mut store = Store::default();
+    store.put((Revision(2), 0), b"a", b"", LeaseId::NONE);
+    store.set_tenants(&tenants);
+    assert!(!meter.is_known());
+    store.put((Revision(3), 0), b"b", b"", LeaseId::NONE);
+    assert!(!store.count_prefixes(usize::MAX));
+    assert_eq!((meter.is_known(), meter.used()), (true, 2));
+    store.drop_above(Revision(2));
+    assert!(!meter.is_known());
+    assert!(!store.count_prefixes(usize::MAX));
+    assert_eq!((meter.is_known(), meter.used()), (true, 1));
 }
 
 #[test]
