@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use cored_api::request_queue::RequestQueue;
 use cored_api::services::alarm::{self, AlarmAction};
+use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_engine::request::{self, Error, HashReply, Reply, StatusReply};
 use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;
@@ -124,9 +125,9 @@ pub(crate) fn start(queue: &Rc<RequestQueue>, shared: &Arc<Shared>) {
             let mut pause = interval;
             while wait(&shared, pause).await {
                 let began = Instant::now();
-                if leads(&shared)
-                    && let Err(error) = compare_compacted(&queue, &shared, &mut checked).await
-                {
+                if !leads(&shared) {
+                    of_member().update(Reporter::HashChecks, None);
+                } else if let Err(error) = compare_compacted(&queue, &shared, &mut checked).await {
                     tracing::warn!(%error, "failed to check hash KV");
                 }
                 pause = interval.max(began.elapsed() * PAUSE_FACTOR);
@@ -200,7 +201,7 @@ fn contradiction(own: &Digest, now: &Digest, theirs: &Digest) -> Option<&'static
 
 /// On the leader: compares all members at the last compaction revision, unless they already matched
 /// there. Stores that do not fit in memory are skipped, because hashing them saturates the disk for
-/// minutes.
+/// minutes. That is a condition.
 async fn compare_compacted(
     queue: &RequestQueue,
     shared: &Shared,
@@ -213,8 +214,13 @@ async fn compare_compacted(
     }
     let status = status(queue).await?;
     let checkpoint_bytes = shared.latest.in_memory().map_or(0, |it| it.logical_bytes());
-    let is_large = checkpoint_bytes.max(status.db_bytes as u64) > shared.plan.limit / 2;
-    if is_large || status.members.len() == 1 {
+    let store_bytes = checkpoint_bytes.max(status.db_bytes as u64);
+    let is_large = store_bytes > shared.plan.limit / 2;
+    let is_alone = status.members.len() == 1;
+    // The periodic check compares a store of any size.
+    let is_unchecked = is_large && !is_alone && shared.config.corrupt_check_time.is_none();
+    of_member().update(Reporter::HashChecks, is_unchecked.then(|| skipped(store_bytes, shared)));
+    if is_large || is_alone {
         return Ok(());
     }
     let leader = id(member);
@@ -263,6 +269,17 @@ async fn compare_compacted(
         }
     }
     Ok(())
+}
+
+fn skipped(store_bytes: u64, shared: &Shared) -> Finding {
+    let cause = format!(
+        "{} does not compare the members' hashes after a compaction, because the store has {} MiB, \
+         which is more than half of its {} MiB of memory",
+        of_member().member(),
+        store_bytes >> 20,
+        shared.plan.limit >> 20
+    );
+    Finding::new(Kind::HashCheckSkipped, cause)
 }
 
 #[derive(PartialEq, Eq, Debug)]

@@ -235,6 +235,11 @@ kinds! {
         next: "Raise `LimitNOFILE=`, and look for clients that open too many connections.",
         page: "troubleshooting.md"
     }
+    HashCheckSkipped "hash_check_skipped" Warning {
+        set: "the members' data is not compared", cleared: "the comparison of the data is no longer skipped",
+        next: "Schedule the comparison with `--corrupt-check-time`, or raise the memory limit to twice the size of the store.",
+        page: "corruption.md#consistency-checks"
+    }
     ClockSkew "clock_skew" Warning {
         set: "the clocks of two members differ", cleared: "the clocks agree again",
         next: "Synchronize the clocks. Certificates, signed tokens and a standby's state depend on them.",

@@ -43,6 +43,8 @@ pub enum Reporter {
     Governor,
     Builds,
     Copies,
+    /// The comparison of the members' hashes after a compaction.
+    HashChecks,
 }
 
 /// Something that is wrong.
