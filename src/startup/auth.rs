@@ -28,15 +28,7 @@ pub(super) fn issuer(config: &Config, plan: &MemoryPlan) -> Result<Issuer, Failu
     Ok(match &config.auth_token {
         AuthToken::None => Issuer::None,
         AuthToken::Simple => Issuer::Simple(sessions),
-        AuthToken::Jwt(options) => {
-            if options.private_key.is_none() && !options.has_external_issuer {
-                tracing::warn!(
-                    "--auth-token has no priv-key. If another system issues the tokens, add \
-                     external-issuer=true; otherwise they are rejected"
-                );
-            }
-            Issuer::Jwt(Jwt::open(options)?.into(), sessions)
-        }
+        AuthToken::Jwt(options) => Issuer::Jwt(Jwt::open(options)?.into(), sessions),
     })
 }
 

@@ -199,7 +199,8 @@ pub struct JwtOptions {
     /// `priv-key`.
     pub private_key: Option<PathBuf>,
     pub ttl: Duration,
-    /// `external-issuer`: whether another system signs tokens with the key.
+    /// `external-issuer`: whether another system signs tokens with the key. That is the default
+    /// without a private key.
     pub has_external_issuer: bool,
 }
 

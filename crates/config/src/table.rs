@@ -405,7 +405,7 @@ pub const FLAGS: &[Flag] = &[
         Form::Text,
         "Type of auth token: 'simple' for random tokens stored on this member, or\n\
          'jwt,sign-method=ES256,pub-key=FILE,priv-key=FILE,ttl=5m' for signed tokens. Methods: RS, PS, ES and\n\
-         HS with 256, 384 or 512, and EdDSA. Add external-issuer=true if another system signs tokens.",
+         HS with 256, 384 or 512, and EdDSA. Add external-issuer=true if another system has priv-key too.",
     ),
     etcd(
         AUTH,

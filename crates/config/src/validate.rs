@@ -284,7 +284,8 @@ fn auth_token(text: &str) -> Result<AuthToken, Error> {
             },
             has_external_issuer: match option("external-issuer") {
                 Some(text) => go::parse_bool(text).map_err(|_| Error::AuthToken)?,
-                None => false,
+                // A member that cannot sign would otherwise accept no token at all.
+                None => option("priv-key").is_none(),
             },
         })),
         _ => Err(Error::AuthToken),

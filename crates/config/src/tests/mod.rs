@@ -432,6 +432,21 @@ fn bootstrap_methods_are_mutually_exclusive() {
 }
 
 #[test]
+fn a_public_key_alone_implies_an_external_issuer() {
+    for (options, expected) in [
+        ("pub-key=a", true),
+        ("pub-key=a,priv-key=", true),
+        ("pub-key=a,priv-key=b", false),
+        ("priv-key=b", false),
+        ("priv-key=b,external-issuer=true", true),
+    ] {
+        let flag = format!("--auth-token=jwt,sign-method=RS256,{options}");
+        let crate::AuthToken::Jwt(jwt) = config(&[&flag]).auth_token else { panic!("{flag}") };
+        assert_eq!(jwt.has_external_issuer, expected, "{options}");
+    }
+}
+
+#[test]
 fn by_default_all_hosts_and_no_origins_are_allowed() {
     let allowed = |arguments: &[&str]| {
         let Config { cors, host_whitelist, .. } = config(arguments);

@@ -2,8 +2,9 @@
 //! expiry. Verification needs only the public key, so other systems can issue tokens too.
 //!
 //! A key does not identify a cluster: a member that has lost its data still has it. Each token that
-//! cored signs therefore has a further claim, its [`Binding`]. A token without it is valid only if the
-//! operator has declared an external issuer, because any etcd that has the key signs such tokens too.
+//! cored signs therefore has a further claim, its [`Binding`]. A token without it is valid only if there
+//! is an external issuer. With a private key, the operator must declare that, because any etcd that has
+//! the key signs such tokens too.
 //!
 //! This file implements the format. The cryptography comes from a library.
 
