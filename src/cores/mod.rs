@@ -35,7 +35,7 @@ use crate::monitoring::conditions::CoordinatorWatch;
 use crate::monitoring::{corruption_check, event_log, pages};
 use crate::process::profile;
 use crate::shared::mesh::Mesh;
-use crate::shared::{Event, Shared};
+use crate::shared::{Event, Shared, access};
 use crate::standby;
 use drive_loop::Parts;
 use threads::{CoreThread, Exit};
@@ -218,15 +218,9 @@ fn front_config(
     queue: &Rc<RequestQueue>,
     metrics: &Arc<cored_metrics::CoreMetrics>,
 ) -> cored_frontend::Config {
-    let own_urls = shared.config.advertise_client_urls.iter();
     cored_frontend::Config {
         limits: shared.limits.clone(),
-        access: cored_frontend::Access {
-            origins: shared.config.cors.clone(),
-            hosts: shared.config.host_whitelist.clone(),
-            own_hosts: own_urls.map(|url| url.host.clone()).collect(),
-            no_gateway: !shared.config.has_gateway,
-        },
+        access: access::of(&shared.config),
         metrics: pages::metrics(shared, queue),
         vars: pages::vars(shared),
         meters: Rc::new(Meters {

@@ -1,5 +1,6 @@
 //! What the main thread and the cores share, and the events that the main thread receives.
 
+pub(crate) mod access;
 pub(crate) mod barrier;
 pub(crate) mod mesh;
 pub(crate) mod shutdown;

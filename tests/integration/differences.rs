@@ -208,6 +208,50 @@ fn a_website_can_write_only_if_its_origin_is_listed() {
 }
 
 #[test]
+fn a_rebound_name_gets_nothing_from_a_local_server() {
+    let get = |port, line: &str, host: &str| {
+        let mut http = Http::connect(port);
+        let body = r#"{"key":"aw==","value":"dg=="}"#;
+        let request = format!(
+            "{line} HTTP/1.1\r\nHost: {host}:{port}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        http.stream.get_mut().write_all(request.as_bytes()).expect("sent");
+        http.response().expect("a response")
+    };
+    let metrics = common::free_port();
+    let mut server = Server::start_with(|command| {
+        command.arg(format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"));
+        command.arg("--advertise-client-urls=http://member.example:2379");
+    });
+    let port = server.port();
+    for (port, line) in [
+        (port, "POST /v3/kv/put"),
+        (port, "PUT /v3/kv/raw/k"),
+        (port, "GET /v3/kv/raw/k"),
+        (port, "GET /v3/watch"),
+        (port, "OPTIONS /v3/kv/put"),
+        (port, "GET /"),
+        (port, "GET /health"),
+        (port, "GET /debug/vars"),
+        (metrics, "GET /metrics"),
+    ] {
+        let response = get(port, line, "rebound.example");
+        assert_eq!(response.status, 421, "{line}");
+        assert!(response.text().contains("--host-whitelist"), "{line}");
+    }
+    assert_eq!(server.get("k"), None);
+    let machine = rustix::system::uname();
+    for host in ["member.example", "localhost", "[::1]", &machine.nodename().to_string_lossy()] {
+        assert_eq!(get(port, "POST /v3/kv/put", host).status, 200, "{host}");
+        assert_eq!(get(metrics, "GET /metrics", host).status, 200, "{host}");
+    }
+    server.process.kill();
+    server.restart_with(|command| _ = command.arg("--host-whitelist=*"));
+    assert_eq!(get(port, "POST /v3/kv/put", "proxy.example").status, 200);
+}
+
+#[test]
 fn the_default_quota_follows_the_file_system() {
     let server = Server::start();
     let found = rustix::fs::statvfs(server.place.data()).expect("a file system");

@@ -129,7 +129,8 @@ impl IgnoredSetting {
         } else if is(&["minversion", "tlsmin", "mintls"]) {
             value.ends_with('3') && any_is(|tls| tls.min < Version::Tls13)
         } else if is(&["hostwhitelist"]) {
-            value != "*" && config.host_whitelist.is_empty()
+            let hosts = &config.host_whitelist;
+            value != "*" && (hosts.is_empty() || hosts.iter().any(|host| host == "*"))
         } else if name.ends_with("cors") {
             value != "*" && config.cors.iter().any(|origin| origin == "*")
         } else if is(&["listenclienturls"]) {

@@ -75,7 +75,7 @@ pub struct Config {
     pub has_gateway: bool,
     /// Origins whose pages may send requests, or `*` for all.
     pub cors: Vec<String>,
-    /// Allowed values of the HTTP `Host` header. Empty allows all.
+    /// Allowed values of the HTTP `Host` header, or `*` for all. If empty, the member's own names.
     pub host_whitelist: Vec<String>,
     /// Member names and peer URLs, sorted by name. Defaults to this member alone.
     pub initial_cluster: Vec<(String, Vec<Url>)>,

@@ -143,7 +143,7 @@ pub(super) fn config(
         client_tls,
         peer_tls,
         has_gateway: values.boolean("enable-grpc-gateway"),
-        cors: parse_origins(values.text("cors")),
+        cors: parse_allowlist(values.text("cors")),
         host_whitelist: parse_allowlist(values.text("host-whitelist")),
         initial_cluster,
         discovery: discovery::read(values, notices)?,
@@ -429,13 +429,7 @@ fn duration_or(values: &Values, flag: &str, default: Duration) -> Duration {
     }
 }
 
-/// Parses an allowlist. Returns an empty list if it contains the wildcard `*`.
 fn parse_allowlist(list: &str) -> Vec<String> {
-    let items = || list.split(',').filter(|item| !item.is_empty());
-    if items().any(|item| item == "*") { Vec::new() } else { items().map(str::to_owned).collect() }
-}
-
-fn parse_origins(list: &str) -> Vec<String> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 

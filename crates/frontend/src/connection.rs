@@ -63,6 +63,7 @@ pub(super) async fn serve<C: Service>(
         common_name,
         has_certificate: session.as_ref().is_some_and(|session| session.has_peer_certificate()),
         client: super::listen::remote_address(stream),
+        is_loopback: super::listen::is_loopback(stream),
         memory: memory.clone(),
         footprint: Rc::new(Footprint::new(&memory)),
         upgrade: Default::default(),

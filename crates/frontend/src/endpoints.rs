@@ -23,7 +23,7 @@ use super::body::Body;
 use super::receiving::{IncomingBody, discard};
 use super::{ConnectionInfo, Front, Service, grpc, gzip};
 
-const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 const HTML: &str = "text/html; charset=utf-8";
 const JSON: &str = "application/json; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";

@@ -263,6 +263,7 @@ struct ConnectionInfo {
     common_name: Option<Arc<str>>,
     /// `None` for a Unix socket.
     client: Option<SocketAddr>,
+    is_loopback: bool,
     /// Whether the client presented a certificate. Browsers do so even for cross-site requests.
     has_certificate: bool,
     /// The request that upgrades the connection to a WebSocket.

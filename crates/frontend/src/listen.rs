@@ -229,6 +229,13 @@ pub(super) fn remote_address(stream: &TcpStream) -> Option<SocketAddr> {
     Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
 }
 
+/// Whether both ends have loopback addresses. The client's alone does not show that it is local:
+/// Istio's sidecar passes on other machines' requests from `127.0.0.6` to the pod's address.
+pub(super) fn is_loopback(stream: &TcpStream) -> bool {
+    let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+    stream.local_addr().is_ok_and(is_loopback) && stream.peer_addr().is_ok_and(is_loopback)
+}
+
 /// Logs a failed TLS handshake, with etcd's message.
 fn reject(stream: &TcpStream, error: &io::Error) {
     let remote_addr = remote_address(stream).map_or_else(String::new, |addr| addr.to_string());

@@ -43,16 +43,16 @@ async fn respond<C: Service, B: IncomingBody>(
     let path = decoded(request.uri().path()).into_owned();
     let access = &front.config.access;
     let is_monitoring = origin.offer == Protocols::Monitoring;
-    if !is_monitoring
-        && !origin.is_secure
-        && let Some(rejection) = access.rejection(&request)
-    {
-        return rejection;
-    }
     let sender = Sender {
-        is_loopback: origin.client.is_some_and(|client| client.ip().is_loopback()),
+        is_loopback: origin.is_loopback,
+        is_monitoring,
         has_certificate: origin.has_certificate,
     };
+    if !origin.is_secure
+        && let Some(rejection) = access.rejection(&request, &path, sender)
+    {
+        return endpoints::text(StatusCode::MISDIRECTED_REQUEST, rejection);
+    }
     if !access.allows(&request, &path, sender) {
         return gateway::failed(&CROSS_SITE);
     }

@@ -15,11 +15,14 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use cored_net::tls::{self, Handshakes, Priority, Session};
-use http::StatusCode;
+use http::header::{HOST, HeaderValue};
+use http::{Request, StatusCode};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::Page;
-use super::endpoints::is_monitoring;
+use super::access::{Access, Sender};
+use super::endpoints::{TEXT, is_monitoring};
+use super::listen::is_loopback;
 use super::listener::{Listener, Protocols, Security};
 
 /// A start that takes less keeps probes waiting, instead of failing them.
@@ -61,6 +64,7 @@ impl StartupServer {
     pub fn start(
         listeners: Vec<Listener>,
         tls: Option<tls::Server>,
+        access: Access,
         page: Render,
     ) -> io::Result<StartupServer> {
         let handshakes =
@@ -68,7 +72,7 @@ impl StartupServer {
         let secure = handshakes.map(|handshakes| SecureProbes { handshakes, page: Arc::new(page) });
         let (stop, stopped) = UnixStream::pair()?;
         let run = move || {
-            serve(&listeners, &stopped, secure.as_ref(), page);
+            serve(&listeners, &stopped, secure.as_ref(), &access, page);
             listeners
         };
         let thread = thread::Builder::new().name("startup".into()).spawn(run)?;
@@ -107,6 +111,7 @@ fn serve(
     listeners: &[Listener],
     stopped: &UnixStream,
     secure: Option<&SecureProbes>,
+    access: &Access,
     page: Render,
 ) {
     let stop = || PollFd::new(stopped, PollFlags::IN);
@@ -132,11 +137,25 @@ fn serve(
             let len_bytes =
                 if has_spoken[at] { connection.stream.peek(&mut head).unwrap_or(0) } else { 0 };
             let head = &head[..len_bytes];
+            // A long URL could push the host out of a head that fills the buffer.
             if listener.security != Security::Tls
+                && len_bytes < HEAD_BYTES_MAX
                 && let Some(path) = probed_path(head)
             {
+                let sender = Sender {
+                    is_loopback: is_loopback(&connection.stream),
+                    is_monitoring: listener.offer == Protocols::Monitoring,
+                    has_certificate: false,
+                };
+                let page = match access.rejection(&with_host(head), path, sender) {
+                    Some(text) => {
+                        let status = StatusCode::MISDIRECTED_REQUEST.as_u16();
+                        Page { status, content_type: TEXT, body: text.into() }
+                    }
+                    None => page(path),
+                };
                 // The client may be gone.
-                let _ = respond(&connection.stream, &page(path));
+                let _ = respond(&connection.stream, &page);
             } else if let Some(secure) = secure
                 && listener.security != Security::Plain
                 && !is_stopped
@@ -179,6 +198,20 @@ fn probed_path(head: &[u8]) -> Option<&str> {
     let (target, _) = target.split_once(" HTTP/1.")?;
     let path = target.split('?').next()?;
     is_monitoring(path).then_some(path)
+}
+
+/// A request that has only the `Host` header of `head`.
+fn with_host(head: &[u8]) -> Request<()> {
+    let mut request = Request::new(());
+    for line in head.split(|byte| *byte == b'\n') {
+        if let Some((name, value)) = line.split_at_checked("host:".len())
+            && name.eq_ignore_ascii_case(b"host:")
+            && let Ok(host) = HeaderValue::from_bytes(value.trim_ascii())
+        {
+            request.headers_mut().append(HOST, host);
+        }
+    }
+    request
 }
 
 /// Never blocks: the pages are far smaller than a new socket's buffer.
@@ -260,7 +293,8 @@ mod tests {
             content_type: "text/plain",
             body: path.to_owned().into(),
         };
-        let server = StartupServer::start(vec![listener], None, page).expect("a thread");
+        let server =
+            StartupServer::start(vec![listener], None, Access::default(), page).expect("a thread");
         let send = |request: &[u8]| {
             let mut stream = TcpStream::connect(address).expect("it listens");
             stream.write_all(request).expect("sent");
@@ -275,6 +309,13 @@ mod tests {
             response.starts_with("HTTP/1.1 503 ") && response.ends_with("\r\n\r\n/readyz"),
             "{response}"
         );
+
+        for (host, status) in [("localhost:1", "503"), ("rebound.example:1", "421")] {
+            response.clear();
+            let request = format!("GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n");
+            send(request.as_bytes()).read_to_string(&mut response).expect("a response");
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
+        }
 
         let listeners = server.finish();
         let mut preface = [0; 14];

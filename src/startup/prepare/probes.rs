@@ -10,6 +10,7 @@ use cored_store::standby::State;
 use crate::failure::{Failure, system};
 use crate::monitoring::conditions;
 use crate::monitoring::conditions::startup::{is_seeding, set_startup_step};
+use crate::shared::access;
 use crate::startup::listen;
 use crate::tls;
 
@@ -19,8 +20,13 @@ pub(super) fn serve(config: &Config) -> Result<StartupServer, Failure> {
     let peer_urls = config.advertise_peer_urls.iter().map(Url::to_string).collect();
     cored_conditions::of_member().set_peer_urls(peer_urls);
     set_startup_step("opening its data directory, or waiting for its cluster");
-    StartupServer::start(listen::listeners(config)?, tls::for_probes(config)?, page)
-        .map_err(system("start the thread that responds to probes"))
+    StartupServer::start(
+        listen::listeners(config)?,
+        tls::for_probes(config)?,
+        access::of(config),
+        page,
+    )
+    .map_err(system("start the thread that responds to probes"))
 }
 
 fn page(path: &str) -> Page {

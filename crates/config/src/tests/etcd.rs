@@ -29,7 +29,7 @@ fn every_etcd_flag_is_accepted_with_the_same_default() {
         }
         let flag = table::find(name).unwrap_or_else(|| panic!("--{name} is not known"));
         assert_ne!(flag.support, Support::Own, "{name}");
-        if name == "cors" {
+        if name == "cors" || name == "host-whitelist" {
             assert_eq!(flag.default, "", "etcd lets every website write");
         } else if !default.is_empty() && !DESCRIBED.contains(&name) {
             assert_eq!(flag.default, default, "default of {name}");

@@ -447,7 +447,7 @@ fn a_public_key_alone_implies_an_external_issuer() {
 }
 
 #[test]
-fn by_default_all_hosts_and_no_origins_are_allowed() {
+fn by_default_no_hosts_and_no_origins_are_listed() {
     let allowed = |arguments: &[&str]| {
         let Config { cors, host_whitelist, .. } = config(arguments);
         (cors.join(" "), host_whitelist.join(" "))
@@ -455,7 +455,7 @@ fn by_default_all_hosts_and_no_origins_are_allowed() {
     assert_eq!(allowed(&[]), (String::new(), String::new()));
     let some = allowed(&["--cors=http://a:1,http://b:2", "--host-whitelist=a,b"]);
     assert_eq!(some, ("http://a:1 http://b:2".to_owned(), "a b".to_owned()));
-    assert_eq!(allowed(&["--cors=*", "--host-whitelist=a,*"]), ("*".to_owned(), String::new()));
+    assert_eq!(allowed(&["--cors=*", "--host-whitelist=a,*"]), ("*".to_owned(), "a *".to_owned()));
     let rejected =
         "invalid value \"a\" for flag -cors: URL scheme must be http, https, unix, or unixs: a";
     assert_eq!(usage(&["--cors=a"]), rejected);

@@ -224,9 +224,7 @@ fn another_site_can_only_link_to_pages() {
     let frame = format!("{navigation}Sec-Fetch-Dest: iframe\r\n");
     let link = format!("{navigation}Sec-Fetch-Dest: document\r\n");
     let simple = "Origin: http://evil\r\nContent-Type: text/plain\r\n";
-    // It equals the `Host` header, as after DNS rebinding.
-    let rebound = "Origin: http://x\r\n";
-    for headers in [fetch, &frame, &link, simple, rebound] {
+    for headers in [fetch, &frame, &link, simple] {
         for (verb, path) in [
             ("POST", "/v3/kv/put"),
             ("POST", "/v3beta/auth/enable"),

@@ -98,8 +98,9 @@ pub(super) fn txn(request: Bytes, heard: &EventLog) -> Response {
 /// Sends a request with additional headers. Returns status, headers and body.
 fn request(server: &TestServer, verb: &str, path: &str, headers: &str) -> (u16, String, String) {
     let body = if verb == "PUT" { "Content-Length: 5\r\n\r\nhello" } else { "\r\n" };
-    let request =
-        format!("{verb} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}{body}");
+    let request = format!(
+        "{verb} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}{body}"
+    );
     let response = server.raw(request.as_bytes());
     let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     let status = head.split(' ').nth(1).expect("a status").parse().expect("a number");

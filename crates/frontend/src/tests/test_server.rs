@@ -307,7 +307,7 @@ impl TestServer {
     ) -> (u16, String, String) {
         let response = self.raw(
             format!(
-                "{verb} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\
+                "{verb} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\
                  Content-Length: {}\r\n\r\n{body}",
                 body.len()
             )
