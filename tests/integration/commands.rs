@@ -253,16 +253,83 @@ fn revert_undoes_one_revision_and_keeps_later_writes() {
         ["good", "later", "later", "good", "good"]
     );
 
-    let [first, second] = ["bad", "worse"].map(|value| server.put("c", value));
-    partly(&server, &format!("revert --undo {first} --yes"));
-    for revision in [second, first] {
-        ok(&server, &format!("revert --undo {revision} --yes"));
-    }
+    let last = server.put("c", "bad");
+    ok(&server, &format!("revert --undo {last} --yes"));
     assert_eq!(server.get("c").as_deref(), Some("good"));
-    assert_has(&ok(&server, &format!("revert --undo {first} --yes")), &["Nothing to revert."]);
+    assert_has(&ok(&server, &format!("revert --undo {last} --yes")), &["Nothing to revert."]);
     for words in ["--undo 1", "--undo 999", "--to-rev 2", "c", "c --undo 3 --to-rev 2"] {
         run(&server, &format!("revert --yes {words}")).expect_err(words);
     }
+}
+
+#[test]
+fn undo_skips_a_key_that_has_changed_and_changed_back() {
+    let server = Server::start();
+    server.put("a", "good");
+    let [overwritten, ..] = ["bad", "later", "bad"].map(|value| server.put("a", value));
+    let deleted = server.put("b", "good") + 1;
+    for line in ["del b", "put b later", "del b"] {
+        ok(&server, line);
+    }
+    for revision in [overwritten, deleted] {
+        let why = format!("skip, because a later revision has changed it: {}", revision + 1);
+        assert_has(&partly(&server, &format!("revert --undo {revision} --yes")), &[&why]);
+    }
+    assert_eq!((server.get("a").as_deref(), server.get("b")), (Some("bad"), None));
+
+    ok(&server, &format!("compaction {}", deleted + 2));
+    let error = run(&server, &format!("revert --undo {deleted} --yes")).expect_err("compacted");
+    assert_has(&error, &["compacted", "nothing was changed"]);
+}
+
+#[test]
+fn undo_does_not_recreate_a_key_that_was_created_and_deleted_after_it_was_shown() {
+    let server = Server::start();
+    server.put("a", "good");
+    ok(&server, "del a");
+    let mut command = ctl::command(&[server.port()], &["revert", "--undo=3"]);
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut child = command.spawn().expect("it runs");
+    child.stderr.as_mut().expect("piped").read_exact(&mut [0]).expect("a question");
+    let created = server.put("a", "concurrent");
+    ok(&server, "del a");
+    child.stdin.take().expect("piped").write_all(b"y\n").expect("it reads");
+    let output = child.wait_with_output().expect("it exits");
+    assert!(!output.status.success());
+    assert_has(&String::from_utf8_lossy(&output.stderr), &["has changed since"]);
+    assert_eq!(server.put("b", "v"), created + 2, "nothing was written");
+}
+
+#[test]
+fn undo_deletes_a_key_again_that_was_created_and_deleted_just_before_its_write() {
+    let server = Server::start();
+    server.put("a", "precious");
+    ok(&server, "del a");
+    let proxy = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let port = proxy.local_addr().expect("bound").port();
+    let target = server.port();
+    std::thread::spawn(move || {
+        for client in proxy.incoming().flatten() {
+            let mut upstream = common::http::socket(target);
+            let mut responses = upstream.try_clone().expect("a descriptor");
+            let mut requests = client.try_clone().expect("a descriptor");
+            std::thread::spawn(move || std::io::copy(&mut responses, &mut &client));
+            std::thread::spawn(move || {
+                let mut buffer = [0; 4096];
+                while let Ok(len @ 1..) = requests.read(&mut buffer) {
+                    // Only the transaction carries the old value.
+                    if buffer[..len].windows(8).any(|bytes| bytes == b"precious") {
+                        ctl::run(&[target], &["put", "a", "concurrent"]).expect("a put");
+                        ctl::run(&[target], &["del", "a"]).expect("a deletion");
+                    }
+                    upstream.write_all(&buffer[..len]).expect("sent");
+                }
+            });
+        }
+    });
+    let error = ctl::run(&[port], &["revert", "--undo=3", "--yes"]).expect_err("it has changed");
+    assert_has(&error, &["deleted again"]);
+    assert_eq!(server.get("a"), None);
 }
 
 #[test]

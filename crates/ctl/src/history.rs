@@ -1,6 +1,7 @@
 //! `history` and `diff`: show earlier versions of keys, back to the last compaction.
 
 use std::ffi::OsString;
+use std::iter::Peekable;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -130,25 +131,27 @@ fn show(out: &Printer, change: &Event, text: impl FnOnce() -> String) -> Outcome
     }
 }
 
-/// Reads all changes to a range from the last compaction up to now.
+/// Reads the changes to a range in order, up to a revision.
 pub struct HistoryReader {
     feed: Feed,
-    /// The latest revision when the reader was opened; 0 once it has been reached.
-    end: i64,
+    /// Later changes are not returned. It can be raised, to read on.
+    pub end: i64,
+    /// All changes up to this revision have been received.
+    reached: i64,
     /// The revision of the last compaction, or 0.
     pub compacted: i64,
-    changes: std::vec::IntoIter<Event>,
+    changes: Peekable<std::vec::IntoIter<Event>>,
 }
 
 impl HistoryReader {
-    /// With `has_old`, each change includes the key's previous version.
+    /// Reads from the last compaction up to now. With `has_old`, each change includes the key's
+    /// previous version.
     pub async fn open(
         client: &Rc<Client>,
         (key, range_end): (Bytes, Bytes),
         has_old: bool,
     ) -> Result<HistoryReader, Failure> {
-        let now = RangeRequest { key: key.clone(), count_only: true, ..<_>::default() };
-        let end = client.call(&now).await?.header.unwrap_or_default().revision;
+        let end = latest_revision(client, &key).await?;
         let mut request = WatchCreateRequest {
             key,
             range_end,
@@ -161,44 +164,70 @@ impl HistoryReader {
             let mut feed = Feed::open(Rc::clone(client), request.clone()).await?;
             let response = first(&mut feed).await?;
             if response.compact_revision <= 0 {
-                let mut reader = HistoryReader { feed, end, compacted, changes: <_>::default() };
+                let mut reader = HistoryReader::new(feed, compacted, end, compacted);
                 reader.accept(response)?;
                 return Ok(reader);
             }
             compacted = response.compact_revision;
             // A watch from a future revision reports no progress until the next write.
             if compacted >= end {
-                return Ok(HistoryReader { feed, end: 0, compacted, changes: <_>::default() });
+                return Ok(HistoryReader::new(feed, compacted, end, compacted));
             }
             request.start_revision = compacted + 1;
         }
     }
 
+    /// Reads the changes after `revision`, once [`HistoryReader::end`] is raised. Reading fails if
+    /// any of them has been compacted.
+    pub async fn after(
+        client: &Rc<Client>,
+        (key, range_end): (Bytes, Bytes),
+        revision: i64,
+    ) -> Result<HistoryReader, Error> {
+        let start_revision = revision + 1;
+        let request = WatchCreateRequest { key, range_end, start_revision, ..<_>::default() };
+        let feed = Feed::open(Rc::clone(client), request).await?;
+        Ok(HistoryReader::new(feed, revision, revision, 0))
+    }
+
+    fn new(feed: Feed, reached: i64, end: i64, compacted: i64) -> HistoryReader {
+        HistoryReader { feed, end, reached, compacted, changes: Vec::new().into_iter().peekable() }
+    }
+
     pub async fn next(&mut self) -> Result<Option<Event>, Failure> {
-        loop {
-            if let Some(event) = self.changes.next() {
-                let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-                return Ok(if revision <= self.end { Some(event) } else { None });
-            }
-            if self.end == 0 {
-                return Ok(None);
-            }
+        while self.changes.peek().is_none() && self.reached < self.end {
             let response = first(&mut self.feed).await?;
             self.accept(response)?;
         }
+        Ok(self.changes.next_if(|event| revision_of(event) <= self.end))
     }
 
     /// Queues a response's changes. One without changes shows how far the watch has come.
     fn accept(&mut self, response: WatchResponse) -> Outcome {
+        if response.compact_revision > 0 {
+            let revision = response.compact_revision;
+            let text = format!("the history before revision {revision} has just been compacted");
+            return Err(Failure::new(Code::Error, text));
+        }
         if response.canceled {
             return Err(Failure::new(Code::Error, response.cancel_reason));
         }
-        if response.events.is_empty() && response.header().revision >= self.end {
-            self.end = 0;
-        }
-        self.changes = response.events.into_iter();
+        // A response has all changes of its revisions.
+        let reached = response.events.last().map_or(response.header().revision, revision_of);
+        self.reached = self.reached.max(reached);
+        self.changes = response.events.into_iter().peekable();
         Ok(())
     }
+}
+
+fn revision_of(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+/// The store's revision, for a client that may read `key`.
+pub async fn latest_revision(client: &Client, key: &Bytes) -> Result<i64, Error> {
+    let now = RangeRequest { key: key.clone(), count_only: true, ..<_>::default() };
+    Ok(client.call(&now).await?.header().revision)
 }
 
 /// Returns the watch's next response. The server does not signal when a watch has caught up, so

@@ -3,24 +3,30 @@
 //! It keeps the whole difference in memory, so that a compaction cannot stop it halfway. Each write
 //! is conditional on the version that was shown. Nothing is stored between runs: a key that has its
 //! old value and lease again is no longer a difference.
+//!
+//! `--undo` leaves a key alone if any later revision has written it. The key's state cannot show that,
+//! because it may have been created and deleted again, so a watch reads the history. A transaction
+//! cannot compare that either. The watch therefore stays open, and checks each transaction afterwards.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ffi::OsString;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use clap::Args;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request;
 use cored_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest,
+    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp, TxnRequest,
+    TxnResponse,
 };
 use cored_proto::mvccpb::KeyValue;
 
 use crate::client::{Client, Error, Response as _};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
+use crate::history::{HistoryReader, latest_revision};
 use crate::paging::{Difference, Differences, Pages};
 use crate::print::{Format, Outcome, Printer};
 use crate::{go, kv, readable, terminal};
@@ -62,12 +68,17 @@ struct Plan {
     writes: Vec<Undo>,
     /// The number of keys that differ, but are left alone.
     skipped: usize,
+    /// Set with `--undo`.
+    mistake: Option<Mistake>,
 }
 
-/// The keys that one revision changed, and whether each existed afterwards.
+/// The keys that one revision changed.
 struct Mistake {
-    revision: i64,
-    keys: BTreeMap<Bytes, bool>,
+    /// For each key, the next revision that has changed it, as far as `history` has been read.
+    keys: BTreeMap<Bytes, Option<i64>>,
+    /// The smallest range with all the keys, so that few other values are read.
+    span: (Bytes, Bytes),
+    history: HistoryReader,
 }
 
 /// A write, and the condition that its key is still as it was shown.
@@ -82,14 +93,14 @@ impl Revert {
         if out.format() != Format::Simple {
             return Err(out.unsupported());
         }
-        let client = context.client()?;
-        let Plan { writes, skipped } = self.plan(&client, out).await?;
+        let client = Rc::new(context.client()?);
+        let Plan { writes, skipped, mistake } = self.plan(&client, out).await?;
         let target = self.target();
         if !writes.is_empty() {
             out.flush()?;
             let what = format!("{} to revision {target}", keys(writes.len()));
             terminal::confirm(self.yes, &format!("Revert {what}?"))?;
-            let revision = write(&client, &writes).await?;
+            let revision = write(&client, &writes, mistake).await?;
             out.line(format_args!("Reverted {what}. The revision is now {revision}."))?;
         } else if skipped == 0 {
             let is_one_key = self.word.is_some() && !self.prefix;
@@ -115,19 +126,19 @@ impl Revert {
     }
 
     /// Prints the difference, and returns the writes that undo it.
-    async fn plan(&self, client: &Client, out: &Printer) -> Result<Plan, Failure> {
+    async fn plan(&self, client: &Rc<Client>, out: &Printer) -> Result<Plan, Failure> {
         let explain = |error| self.explain(error);
         let mut plan = Plan::default();
         let mut span = match &self.word {
             Some(word) => kv::key_or_prefix(word, self.prefix),
             None => kv::prefix(Bytes::new()),
         };
-        let mut mistake = None;
         if let Some(revision) = self.undo {
             let found = Mistake::read(client, span.clone(), revision).await.map_err(explain)?;
-            let Some(narrower) = found.span() else { return Ok(plan) };
-            span = narrower;
-            mistake = Some(found);
+            let Some(mut mistake) = found else { return Ok(plan) };
+            mistake.catch_up(client).await?;
+            span = mistake.span.clone();
+            plan.mistake = Some(mistake);
         }
         let olds = Pages::new(client, span.clone(), self.target(), false);
         let news = Pages::new(client, span, 0, false);
@@ -139,10 +150,10 @@ impl Revert {
             if is_same(old, new) {
                 continue;
             }
-            let is_superseded = match &mistake {
+            let superseded_at = match &plan.mistake {
                 Some(mistake) if !mistake.keys.contains_key(key) => continue,
-                Some(mistake) => !mistake.is_current(client, key, new).await.map_err(explain)?,
-                None => false,
+                Some(mistake) => mistake.keys[key],
+                None => None,
             };
             let id = lease(old);
             if let Entry::Vacant(entry) = leases.entry(id) {
@@ -150,8 +161,8 @@ impl Revert {
                 entry.insert(found.ttl >= 0);
             }
             let key = readable::key(key);
-            let why = if is_superseded {
-                "a later revision has changed it".to_owned()
+            let why = if let Some(revision) = superseded_at {
+                format!("a later revision has changed it: {revision}. See --to-rev")
             } else if !leases[&id] {
                 format!("its lease {id:016x} has expired or was revoked")
             } else if lease(new) != 0 && !self.include_leased {
@@ -184,39 +195,60 @@ impl Revert {
 }
 
 impl Mistake {
-    async fn read(client: &Client, span: (Bytes, Bytes), revision: i64) -> Result<Mistake, Error> {
+    /// Returns `None` if the revision changed no key in `span`.
+    async fn read(
+        client: &Rc<Client>,
+        span: (Bytes, Bytes),
+        revision: i64,
+    ) -> Result<Option<Mistake>, Error> {
         let olds = Pages::new(client, span.clone(), revision - 1, true);
         let news = Pages::new(client, span, revision, true);
         let mut differences = Differences { olds, news };
         let mut keys = BTreeMap::new();
-        while let Some(Difference { key, new, .. }) = differences.next().await? {
-            keys.insert(Bytes::copy_from_slice(&key), new.is_some());
+        while let Some(Difference { key, .. }) = differences.next().await? {
+            keys.insert(Bytes::copy_from_slice(&key), None);
         }
-        Ok(Mistake { revision, keys })
-    }
-
-    /// The smallest range with all its keys, so that few other values are read. `None` without keys.
-    fn span(&self) -> Option<(Bytes, Bytes)> {
-        let (first, _) = self.keys.first_key_value()?;
-        let (last, _) = self.keys.last_key_value()?;
+        let Some(first) = keys.keys().next() else { return Ok(None) };
+        let last = keys.keys().next_back().unwrap_or(first);
         let end = if first == last { Bytes::new() } else { [&last[..], b"\0"].concat().into() };
-        Some((first.clone(), end))
+        let span = (first.clone(), end);
+        let history = HistoryReader::after(client, span.clone(), revision).await?;
+        Ok(Some(Mistake { keys, span, history }))
     }
 
-    /// Whether one of its keys is `now` as the revision left it. This compares values and not
-    /// revisions, so that several revisions of a key can be undone, latest first.
-    async fn is_current(
-        &self,
-        client: &Client,
-        key: &Bytes,
-        now: &Option<KeyValue>,
-    ) -> Result<bool, Error> {
-        let Some(kv) = now else { return Ok(!self.keys[key]) };
-        if kv.mod_revision == self.revision {
-            return Ok(true);
+    async fn catch_up(&mut self, client: &Client) -> Outcome {
+        let latest = latest_revision(client, &self.span.0).await?;
+        self.read_history(latest).await
+    }
+
+    async fn read_history(&mut self, end: i64) -> Outcome {
+        self.history.end = end;
+        while let Some(event) = self.history.next().await? {
+            if let Some(kv) = event.kv
+                && let Some(changed_at) = self.keys.get_mut(&kv.key)
+            {
+                changed_at.get_or_insert(kv.mod_revision);
+            }
         }
-        let request = RangeRequest { key: key.clone(), revision: self.revision, ..<_>::default() };
-        Ok(is_same(&client.call(&request).await?.kvs.pop(), now))
+        Ok(())
+    }
+
+    /// Checks a batch that was written at `revision`. Its comparisons also pass for a key that was
+    /// created and deleted just before. That deletion must stand, so this deletes the key again.
+    async fn check_written(&mut self, client: &Client, batch: &[Undo], revision: i64) -> Outcome {
+        self.read_history(revision).await?;
+        let mut outcome = Ok(());
+        for undo in batch {
+            let key = undo.compare.key.clone();
+            if self.keys[&key].is_some_and(|changed_at| changed_at < revision) {
+                let why = format!("{} has changed since it was shown", go::quoted(&key));
+                let written = KeyValue { mod_revision: revision, ..<_>::default() };
+                let deletion = Undo::of(&Difference { key, old: None, new: Some(written) });
+                client.call(&transaction(&[deletion])).await?;
+                outcome = Err(repeatable(&format!("{why}, so it was deleted again")));
+            }
+        }
+        outcome
     }
 }
 
@@ -244,21 +276,36 @@ impl Undo {
 }
 
 /// Writes the plan in transactions that are as large as the server accepts. Returns the last revision.
-async fn write(client: &Client, plan: &[Undo]) -> Result<i64, Failure> {
+async fn write(
+    client: &Client,
+    plan: &[Undo],
+    mut mistake: Option<Mistake>,
+) -> Result<i64, Failure> {
+    if let Some(mistake) = &mut mistake {
+        // The confirmation may have taken long.
+        mistake.catch_up(client).await?;
+    }
+    let all = keys(plan.len());
     let mut done = 0;
     let mut batch_keys = BATCH_KEYS_MAX;
     let mut revision = 0;
     while done < plan.len() {
         let batch = &plan[done..plan.len().min(done + batch_keys)];
-        let txn = TxnRequest {
-            compare: batch.iter().map(|undo| undo.compare.clone()).collect(),
-            success: batch.iter().map(|undo| undo.write.clone()).collect(),
-            failure: Vec::new(),
-        };
-        let failure = match client.call(&txn).await {
+        let mut response = Ok(TxnResponse { succeeded: false, ..<_>::default() });
+        let is_current =
+            |it: &Mistake| batch.iter().all(|undo| it.keys[&undo.compare.key].is_none());
+        if mistake.as_ref().is_none_or(is_current) {
+            response = client.call(&transaction(batch)).await;
+        }
+        let failure = match response {
             Ok(response) if response.succeeded => {
                 revision = response.header().revision;
                 done += batch.len();
+                if let Some(mistake) = &mut mistake
+                    && let Err(failure) = mistake.check_written(client, batch, revision).await
+                {
+                    return Err(failure.within(&format!("stopped after {done} of {all}: "), ""));
+                }
                 batch_keys = (batch_keys + 1).min(BATCH_KEYS_MAX);
                 continue;
             }
@@ -272,11 +319,18 @@ async fn write(client: &Client, plan: &[Undo]) -> Result<i64, Failure> {
                 repeatable(&format!("{error}, so the outcome is unknown for {}", keys(batch.len())))
             }
         };
-        let all = keys(plan.len());
         let next = go::quoted(&batch[0].compare.key);
         return Err(failure.within(&format!("stopped after {done} of {all}, at {next}: "), ""));
     }
     Ok(revision)
+}
+
+fn transaction(batch: &[Undo]) -> TxnRequest {
+    TxnRequest {
+        compare: batch.iter().map(|undo| undo.compare.clone()).collect(),
+        success: batch.iter().map(|undo| undo.write.clone()).collect(),
+        failure: Vec::new(),
+    }
 }
 
 fn repeatable(why: &str) -> Failure {
