@@ -35,10 +35,9 @@ fn a_ttl_grants_a_lease_whose_id_works_everywhere() {
     assert_eq!(raw("DELETE", "a?prefix=true").status, 400);
     assert_eq!(raw("GET", "a?wait=true").status, 400);
     assert_eq!(raw("PUT", "?ttl=600").status, 400);
-    run(&server, "put a --ignore-value --ttl 10m").expect_err("the key does not exist");
     assert_has(&ok(&server, "lease list"), &["found 0 leases"]);
 
-    ok(&server, "put a 1 --ttl 10m");
+    raw("PUT", "a?ttl=10m");
     for response in [raw("GET", "a"), raw("PUT", "b?ttl=600")] {
         let id = response.header("kv-lease");
         assert_eq!(raw("PUT", &format!("other?lease={id}")).status, 204);
@@ -66,13 +65,13 @@ fn refreshing_a_key_leaves_one_lease() {
                     assert_eq!(raw(server, "PUT", &format!("a?ttl={ttl}"), "").status, 204);
                     assert_eq!(raw(server, "GET", "a", "").status, 200);
                     if writer == 0 {
-                        assert_eq!(ok(server, "put a v --ttl 1h").trim(), "OK");
+                        assert_eq!(raw(server, "PUT", "a", "").status, 204);
                     }
                 }
             });
         }
     });
-    let lease = raw(&server, "GET", "a", "").header("kv-lease").to_owned();
+    let lease = raw(&server, "PUT", "a?ttl=600", "").header("kv-lease").to_owned();
     assert_eq!(raw(&server, "PUT", "a?ttl=600", "if-match: 1\r\n").status, 412);
     assert_has(&ok(&server, "lease list"), &["found 1 leases", &lease]);
     assert_has(&ok(&server, "space"), &["(leases)", "256 B"]);
@@ -89,7 +88,7 @@ fn a_new_ttl_spares_the_lease_of_a_client_and_one_that_is_shared() {
     let writes: [&dyn Fn(); 3] = [
         &|| assert_eq!(raw(&server, "PUT", "a?ttl=600", "").status, 204),
         &|| assert_eq!(raw(&server, "DELETE", "a", "").status, 204),
-        &|| assert_has(&ok(&server, "put a v --ttl 600"), &["OK"]),
+        &|| assert_eq!(raw(&server, "PUT", "a", "").status, 204),
     ];
     for write in writes {
         ok(&server, &format!("put a v --lease {of_client}"));
@@ -123,22 +122,50 @@ fn a_ttl_needs_only_permission_for_its_key() {
     let token = format!("authorization: {}\r\n", login["token"].as_str().expect("a token"));
     for (key, status) in [("both", 204), ("both", 204), ("denied", 403)] {
         assert_eq!(raw(&server, "PUT", &format!("{key}?ttl=600"), &token).status, status);
-        let put = run(&server, &format!("put {key} v --ttl 600 --user ann:secret"));
-        assert_eq!(put.is_ok(), status == 204, "{put:?}");
     }
     assert_has(&ok(&server, "lease list --user root:secret"), &["found 1 leases"]);
     assert!(!raw(&server, "GET", "both", &token).header("kv-ttl").is_empty());
 
-    ok(&server, "put blind v --ttl 600 --user ann:secret");
-    assert_eq!(raw(&server, "PUT", "blind?ttl=600", &token).status, 204);
+    for _ in 0..3 {
+        assert_eq!(raw(&server, "PUT", "blind?ttl=600", &token).status, 204);
+    }
+    assert_has(&ok(&server, "lease list --user root:secret"), &["found 2 leases"]);
     assert_eq!(raw(&server, "DELETE", "blind", &token).status, 204);
     assert_eq!(raw(&server, "DELETE", "blind", &token).status, 404);
+    assert_has(&ok(&server, "lease list --user root:secret"), &["found 1 leases"]);
+}
+
+#[test]
+fn a_client_that_leaves_during_a_write_leaks_no_lease() {
+    let server = Server::start();
+    for _ in 0..50 {
+        server.http().send("PUT", "/v3/kv/raw/a?ttl=1h", b"v").expect("it is sent");
+        // The write above is probably between two of its steps when its connection closes.
+        assert_eq!(raw(&server, "PUT", "a?ttl=1h", "").status, 204);
+    }
+    wait_until("one lease is left", || ok(&server, "lease list").contains("found 1 leases"));
+}
+
+#[test]
+fn a_standby_rejects_a_ttl_and_revokes_no_lease() {
+    let source = Server::start();
+    let lease = raw(&source, "PUT", "a?ttl=600", "").header("kv-lease").to_owned();
+    let standby = crate::follow::start_standby(&source, 1, &[]);
+    let request = |verb, path: &str| {
+        let mut http = common::Http::connect(standby.ports()[0]);
+        http.request(verb, &format!("/v3/kv/raw/{path}"), b"").expect("a response")
+    };
+    let rejected = request("PUT", "a?ttl=600");
+    assert_eq!(rejected.status, 501);
+    assert_has(&rejected.text(), &["standby", "?lease="]);
+    assert_eq!(request("DELETE", "a").status, 204);
+    assert_has(&ok(&source, "lease list"), &["found 1 leases", &lease]);
 }
 
 #[test]
 fn the_remaining_ttl_of_a_key_is_shown() {
     let server = Server::start();
-    ok(&server, "put a v --ttl 1h");
+    raw(&server, "PUT", "a?ttl=1h", "");
     let ttl_s: u32 = raw(&server, "GET", "a", "").header("kv-ttl").parse().expect("seconds");
     assert!((1..=3600).contains(&ttl_s), "{ttl_s}");
     assert_has(&ok(&server, "lease timetolive --of-key a"), &["TTL(3600s), remaining("]);
@@ -166,14 +193,6 @@ fn status_is_available_as_json() {
     assert_eq!(status["writes_fail"], false);
     assert_eq!(status["members"][0]["role"], "leader");
     assert_eq!(status["members"][0]["quota_bytes"], 5_000_000);
-}
-
-#[test]
-fn a_put_with_a_ttl_survives_a_response_that_the_client_rejects() {
-    let server = Server::start();
-    server.put("a", &"v".repeat(10_000));
-    run(&server, "put a new --ttl 10m --prev-kv --max-recv-bytes 2000").expect_err("too large");
-    assert_has(&ok(&server, "get a"), &["new"]);
 }
 
 #[test]
@@ -335,10 +354,10 @@ fn undo_deletes_a_key_again_that_was_created_and_deleted_just_before_its_write()
 #[test]
 fn revert_leaves_keys_with_leases_to_their_clients() {
     let server = Server::start();
-    ok(&server, "put a/released 1 --ttl 10m");
+    raw(&server, "PUT", "a/released?ttl=10m", "");
     let good = server.put("a/setting", "good");
     server.put("a/setting", "bad");
-    ok(&server, "put a/held 1 --ttl 10m");
+    raw(&server, "PUT", "a/held?ttl=10m", "");
     ok(&server, "del a/released");
     let revert = format!("revert a/ --prefix --to-rev {good} --yes");
     assert_has(&partly(&server, &revert), &["a/held: skip", "a/released: skip", "Reverted 1 key "]);

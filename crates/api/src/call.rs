@@ -18,8 +18,9 @@ pub struct Call {
     pub method: Method,
     /// When its request arrived. Defaults to the time at which admission receives it.
     pub arrived: Option<Instant>,
-    /// Whether a `LeaseRevoke` must fail if the lease has a key.
-    pub revokes_only_if_empty: bool,
+    /// Whether it is a step of a request for a raw value. A `Txn` then returns the lease that its
+    /// write replaces, and a `LeaseRevoke` fails if the lease has a key.
+    pub is_raw: bool,
     /// What it has waited for during its admission.
     pub(crate) delayed_by: Option<Wait>,
     /// Shared by the calls that have the same metadata.
@@ -47,7 +48,7 @@ impl Call {
         Call {
             method,
             arrived: None,
-            revokes_only_if_empty: false,
+            is_raw: false,
             delayed_by: None,
             caller: caller.into(),
             who: Credential::Anonymous,

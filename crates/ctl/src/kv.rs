@@ -17,8 +17,8 @@ use cored_store::types::prefix_end;
 use crate::client::{Client, RANGE_STREAM, Response as _};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
+use crate::go;
 use crate::print::{Format, Outcome, Printer};
-use crate::{go, ttl};
 
 /// An unbounded range limit: the first key as `key`, or no upper bound as `range_end`.
 pub const OPEN: &[u8] = b"\0";
@@ -195,10 +195,6 @@ pub struct Put {
     /// Lease to attach the key to, in hexadecimal.
     #[arg(long, default_value = "0", hide_default_value = true, value_name = "ID")]
     lease: String,
-    /// Delete the key after this time, such as 30s, by attaching it to a new lease, which
-    /// replaces that of the previous TTL.
-    #[arg(long, value_parser = go::parse_ttl, value_name = "DURATION", conflicts_with_all = ["lease", "ignore_lease"])]
-    ttl: Option<i64>,
     /// Print the previous key and value.
     #[arg(long)]
     prev_kv: bool,
@@ -211,23 +207,15 @@ pub struct Put {
 }
 
 impl Put {
-    pub async fn run(mut self, context: Context) -> Outcome {
-        let ttl_s = self.ttl.take();
+    pub async fn run(self, context: Context) -> Outcome {
         let request = self.request()?;
-        let client = context.client()?;
-        let response = match ttl_s {
-            Some(ttl_s) => ttl::put(&client, request, ttl_s).await?,
-            None => client.call(&request).await?,
-        };
+        let response = context.client()?.call(&request).await?;
         put(&context.out, &response)
     }
 
     pub fn request(&self) -> Result<PutRequest, Failure> {
         const MISSING_ARGUMENTS: &str =
             "put command needs 1 argument and input from stdin or 2 arguments";
-        if self.ttl.is_some() {
-            return Err(Failure::bad_args("a transaction cannot grant a lease; use --lease"));
-        }
         let key = self.words.first().ok_or_else(|| Failure::bad_args(MISSING_ARGUMENTS))?;
         let value = match self.words.get(1) {
             Some(_) if self.ignore_value => {

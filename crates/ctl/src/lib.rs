@@ -10,7 +10,7 @@
 //! kv, txn, watch     key commands; paging and history read large ranges and old versions
 //! revert             undoes changes from the history
 //! event              helpers for watch events
-//! lease, lock, ttl   commands that hold or grant a lease
+//! lease, lock        commands that hold or grant a lease
 //! member, endpoint, cluster, users, limit, mirror, check
 //! load, report       diagnostics; metrics parses /metrics, and links shows who reaches whom
 //! init               creates a cluster of waiting members
@@ -64,7 +64,6 @@ mod report;
 mod revert;
 mod source;
 mod space;
-mod ttl;
 mod txn;
 mod users;
 mod watch;

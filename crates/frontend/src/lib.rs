@@ -255,6 +255,8 @@ struct Front<C> {
     inbox: RefCell<cored_http2::Inbox>,
     /// When a socket was last read. Serves as the arrival time of the requests in that read.
     received: Cell<Instant>,
+    /// Each raw write that continues without its client holds a reference, which counts them.
+    abandoned_writes: Rc<()>,
 }
 
 struct ConnectionInfo {
@@ -296,6 +298,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
         heads: grpc::Heads::default(),
         inbox: RefCell::default(),
         received: Cell::new(Instant::now()),
+        abandoned_writes: Rc::default(),
     });
     let clock = front.clock.clone();
     runtime::spawn(async move { clock.run().await });

@@ -17,14 +17,15 @@
 //!
 //! This is the only frontend module that knows the API's messages.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use cored_api::status::{Code, Status};
-use cored_api::{Call, LargeResponse, Response as Message, http::endpoints};
+use cored_api::{BoxFuture, Call, LargeResponse, Response as Message, http::endpoints};
 use cored_config::go;
 use cored_proto::Method;
-use cored_proto::call::{Call as Rpc, proves_no_effect};
+use cored_proto::call::Call as Rpc;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request as Operation;
@@ -44,30 +45,31 @@ use prost::Message as _;
 use super::body::Body;
 use super::chunked::{ChunkedBody, Format};
 use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
-use super::{CallMeter, ConnectionInfo, Front, Service, gateway, grpc, json};
+use super::{CallMeter, ConnectionInfo, Front, Service, gateway, grpc, json, spawn};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.
 pub(super) const PATH: &str = "/v3/kv/raw/";
+
+/// The most writes that a core continues without their clients. Beyond that, a write stops where it is,
+/// and its lease expires.
+const ABANDONED_WRITES_MAX: usize = 1024;
 
 const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found");
 const PRECONDITION_FAILED: Status =
     Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
 
 pub(super) async fn respond<C: Service, B: IncomingBody>(
-    front: &Front<C>,
-    origin: &ConnectionInfo,
+    front: &Rc<Front<C>>,
+    origin: &Rc<ConnectionInfo>,
     key: Bytes,
     parts: Parts,
-    mut body: B,
+    body: B,
 ) -> Response<Body> {
+    let is_head = parts.method == Verb::HEAD;
     let result = match parts.method {
         Verb::GET | Verb::HEAD => read(front, origin, key, &parts).await,
         Verb::PUT | Verb::DELETE => {
-            let written = write(front, origin, key, &parts, &mut body).await;
-            if written.is_err() {
-                receiving::discard(&mut body).await;
-            }
-            written
+            PendingWrite::start(front, origin, key, parts, body).finish().await
         }
         _ => Ok(not_allowed()),
     };
@@ -78,7 +80,7 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
         }
         response
     });
-    if parts.method == Verb::HEAD {
+    if is_head {
         let body = std::mem::replace(response.body_mut(), Body::Nothing);
         if let Some(len) = body.size_hint().exact() {
             response.headers_mut().entry(CONTENT_LENGTH).or_insert(len.into());
@@ -207,13 +209,71 @@ fn is_known(headers: &HeaderMap, mod_revision: i64) -> bool {
     })
 }
 
+type Written = Result<Response<Body>, Status>;
+
+/// A write that continues if its client leaves after sending the value. Stopping between two of its
+/// steps would leak a lease.
+struct PendingWrite<C> {
+    front: Rc<Front<C>>,
+    origin: Rc<ConnectionInfo>,
+    /// `None` once it has completed.
+    work: Option<BoxFuture<'static, Written>>,
+    is_received: Rc<Cell<bool>>,
+}
+
+impl<C: Service> PendingWrite<C> {
+    fn start(
+        front: &Rc<Front<C>>,
+        origin: &Rc<ConnectionInfo>,
+        key: Bytes,
+        parts: Parts,
+        mut body: impl IncomingBody,
+    ) -> PendingWrite<C> {
+        let is_received = Rc::new(Cell::new(false));
+        let work = {
+            let front = Rc::clone(front);
+            let origin = Rc::clone(origin);
+            let is_received = Rc::clone(&is_received);
+            Box::pin(async move {
+                let written = write(&front, &origin, key, &parts, &mut body, &is_received).await;
+                if written.is_err() && !is_received.get() {
+                    receiving::discard(&mut body).await;
+                }
+                written
+            })
+        };
+        let front = Rc::clone(front);
+        PendingWrite { front, origin: Rc::clone(origin), work: Some(work), is_received }
+    }
+
+    async fn finish(mut self) -> Written {
+        let written = self.work.as_mut().expect("it has not completed").await;
+        self.work = None;
+        written
+    }
+}
+
+impl<C> Drop for PendingWrite<C> {
+    fn drop(&mut self) {
+        let Some(work) = self.work.take() else { return };
+        let counted = Rc::clone(&self.front.abandoned_writes);
+        if self.is_received.get() && Rc::strong_count(&counted) <= ABANDONED_WRITES_MAX {
+            spawn(&self.origin.memory, async move {
+                let _counted = counted;
+                let _ = work.await;
+            });
+        }
+    }
+}
+
 async fn write<C: Service, B: IncomingBody>(
     front: &Front<C>,
     origin: &ConnectionInfo,
     key: Bytes,
     parts: &Parts,
     body: &mut B,
-) -> Result<Response<Body>, Status> {
+    is_received: &Cell<bool>,
+) -> Written {
     reject_unsupported_headers(&parts.headers)?;
     let compare = conditions(&parts.headers, &key)?;
     let is_put = parts.method == Verb::PUT;
@@ -228,18 +288,11 @@ async fn write<C: Service, B: IncomingBody>(
             lease = parse_lease(&text).ok_or_else(|| invalid_value(name, &text))?
         }
     }
-    // Reading the lease in the transaction tells each of several writers which one it has replaced.
-    let reads_lease = ttl_s.is_some() || !is_put;
-    let mut without_read = None;
     let receive = async |bytes_max| {
         let key = key.clone();
-        let mut request = Vec::new();
-        if reads_lease {
-            let range = pb::RangeRequest { key: key.clone(), keys_only: true, ..<_>::default() };
-            request = transaction(Vec::new(), Operation::RequestRange(range)).encode_to_vec();
-        }
         let operation = if is_put {
             let mut buffer = whole(origin, body, bytes_max).await?;
+            is_received.set(true);
             // The TTL begins once the value has arrived. Its buffer stays charged during the grant.
             if let Some(ttl) = ttl_s {
                 let grant = pb::LeaseGrantRequest { ttl, id: new_lease_id(&key) };
@@ -248,69 +301,35 @@ async fn write<C: Service, B: IncomingBody>(
             let value = buffer.take().freeze();
             Operation::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
         } else {
+            is_received.set(true);
             Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..<_>::default() })
         };
-        // Protobuf merges concatenated messages, so a retry can omit the read without a copy.
-        let read_bytes = request.len();
-        transaction(compare, operation).encode(&mut request).expect("a vector grows");
-        let request = Bytes::from(request);
-        if reads_lease {
-            without_read = Some(request.slice(read_bytes..));
-        }
-        Ok(request)
+        let success = vec![pb::RequestOp { request: Some(operation) }];
+        Ok(pb::TxnRequest { compare, success, failure: Vec::new() }.encode_to_vec().into())
     };
-    let mut txn = invoke_small(front, origin, parts, Method::Txn, receive).await;
-    if let Some(request) = without_read
-        && txn.as_ref().is_err_and(|status| status.code == Code::PermissionDenied)
-    {
-        // A user may have permission to write a key, but not to read it.
-        txn = invoke_small(front, origin, parts, Method::Txn, async |_| Ok(request)).await;
-    }
+    let txn = invoke_small(front, origin, parts, Method::Txn, receive).await;
     let txn = txn.and_then(decode::<pb::TxnResponse>);
     let unused = match &txn {
-        Ok(txn) if txn.succeeded => previous_lease(txn),
-        // The write may still be pending, and would then be deleted with its lease.
-        Err(status) if !is_settled(status) => 0,
+        Ok(txn) if txn.succeeded && previous_lease(txn) != lease => previous_lease(txn),
+        Ok(txn) if txn.succeeded => 0,
+        // If the write has been applied nevertheless, its key prevents the revocation.
         _ if ttl_s.is_some() => lease,
         _ => 0,
     };
     if is_lease_of(&key, unused) {
-        // If this fails, the lease expires.
-        let _ = revoke_if_empty(front, origin, parts, unused).await;
+        // This fails if the lease has a key, and the lease then expires.
+        let revoke = pb::LeaseRevokeRequest { id: unused };
+        let _ = ask(front, origin, parts, Method::LeaseRevoke, revoke).await;
     }
     write_response(parts, txn?, lease)
 }
 
-fn transaction(compare: Vec<pb::Compare>, operation: Operation) -> pb::TxnRequest {
-    let success = vec![pb::RequestOp { request: Some(operation) }];
-    pb::TxnRequest { compare, success, failure: Vec::new() }
-}
-
-/// Whether a write that has failed with `status` was either rejected or applied.
-fn is_settled(status: &Status) -> bool {
-    proves_no_effect(status.code as u32) || status.code == Code::ResourceExhausted
-}
-
-/// The lease that the transaction has read before its write, or 0.
+/// The lease that the transaction has read before its write, or 0; see [`Call::is_raw`].
 fn previous_lease(txn: &pb::TxnResponse) -> i64 {
     match txn.responses.first().and_then(|outcome| outcome.response.as_ref()) {
         Some(Outcome::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.lease),
         _ => 0,
     }
-}
-
-/// The engine checks the keys again, but a standby's source does not.
-async fn revoke_if_empty<C: Service>(
-    front: &Front<C>,
-    origin: &ConnectionInfo,
-    parts: &Parts,
-    id: i64,
-) -> Result<(), Status> {
-    let query = pb::LeaseTimeToLiveRequest { id, keys: true };
-    if ask(front, origin, parts, Method::LeaseTimeToLive, query).await?.keys.is_empty() {
-        ask(front, origin, parts, Method::LeaseRevoke, pb::LeaseRevokeRequest { id }).await?;
-    }
-    Ok(())
 }
 
 fn write_response(
@@ -442,7 +461,7 @@ async fn invoke<C: Service>(
     };
     let caller = grpc::caller(&parts.headers, origin);
     let mut unary = Call::new(method, caller);
-    unary.revokes_only_if_empty = true;
+    unary.is_raw = true;
     let progress = Rc::clone(&front.calls).unary(unary, receive);
     let response = async { progress.await?.response().await }.await;
     match response {

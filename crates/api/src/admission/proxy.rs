@@ -49,6 +49,10 @@ const STALLED_STREAM_BYTES: usize = STREAM_WINDOW_BYTES as usize + 3 * STREAM_ME
 
 const UNREAD: Status = Status::fixed(Code::Unavailable, "the client is not reading its streams");
 
+/// The source would also revoke a replaced lease to which another client has attached a key.
+const NO_TTL: Status =
+    Status::fixed(Code::Unimplemented, "a standby does not support ?ttl=; use ?lease= instead");
+
 fn is_fenced(status: &Status) -> bool {
     status.message == FENCED.message || status.message == Status::CORRUPT.message
 }
@@ -130,6 +134,9 @@ impl Api {
         request: &Bytes,
     ) -> Option<Result<Response, Status>> {
         let method = caller.method;
+        if caller.is_raw && matches!(method, Method::LeaseGrant | Method::LeaseRevoke) {
+            return Some(Err(NO_TTL));
+        }
         let row = properties(caller.method);
         let bytes = match row.handler {
             Handler::Kv | Handler::Keys(_) if method != Method::Put => ReadLimits::RANGE.bytes,

@@ -2,15 +2,14 @@
 
 use std::iter;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::request::{self, Reply, ReplyBody, Request};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{Access, ForbiddenKeys, Permit, Store};
+use cored_store::auth::{Access, Permit, Store};
 use cored_store::tenants::Kind;
 use cored_store::txn::{TxnError, cost};
-use cored_store::types::{KeyRange, LeaseId, Revision};
+use cored_store::types::{LeaseId, Revision};
 
 use crate::auth::authorize::Credential;
 use crate::call::Call;
@@ -30,16 +29,15 @@ impl Api {
         request: pb::LeaseRevokeRequest,
     ) -> Result<pb::LeaseRevokeResponse, Status> {
         let id = LeaseId(request.id);
+        if call.is_raw {
+            return self.revoke_if_empty(call, id).await;
+        }
         let revoke = async |who: Credential, _| {
             // Check the caller's access to the lease's keys before the revocation starts, so that a
             // denied request leaves the lease untouched.
             let permit = self.check_lease_keys(&who, Access::Write, Some(vec![id])).await?;
             let (_of_user, ticket) = self.wait_to_copy_forbidden(&who).await?;
-            let forbidden = if call.revokes_only_if_empty {
-                Arc::new(ForbiddenKeys { ranges: vec![KeyRange::all()], ..<_>::default() })
-            } else {
-                self.forbidden(&who, Access::Write)?
-            };
+            let forbidden = self.forbidden(&who, Access::Write)?;
             let revoke = Request::LeaseRevoke { id, forbidden };
             Ok(self.queue.call_with_ticket(permit, revoke, ticket).await?)
         };

@@ -109,6 +109,10 @@ impl Api {
 
     /// Charges a call to its user's rate of requests. Waits briefly, or fails.
     pub(crate) async fn limit_call(&self, call: &Call) -> Result<(), Status> {
+        // It cleans up after a write that was charged. Rejecting it would leak a lease.
+        if call.is_raw && call.method == Method::LeaseRevoke {
+            return Ok(());
+        }
         let is_exceeded = |tenant: &Tenant| {
             let waits = |kind| tenant.meters[kind].wait_ns(now_ns()) >= THROTTLED_WAIT_NS;
             waits(Kind::Requests) || waits(Kind::WriteBytes)

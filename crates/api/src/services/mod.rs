@@ -18,4 +18,5 @@ pub(crate) mod maintenance;
 mod quota;
 mod roster;
 mod standby;
+mod ttl;
 mod watch;

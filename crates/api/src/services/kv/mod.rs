@@ -21,7 +21,7 @@ use crate::ranges::large::{Response, Rows, needs_sorting, range_response};
 use crate::ranges::read_txn::is_pinned_read;
 use crate::ranges::reader::RangeSummary;
 use crate::request_queue::{InFlight, Replied};
-use crate::services::attempts;
+use crate::services::{attempts, ttl};
 use crate::shares::Charge;
 use crate::shares::memory::Reservation;
 use crate::status::Status;
@@ -72,7 +72,7 @@ impl Api {
         if call.method == Method::Txn && retry.is_none() {
             *decoded = call.memory.hold_request(operations * OPERATION_BYTES)?;
         }
-        let request = decode_kv(call.method, message)?;
+        let mut request = decode_kv(call.method, message)?;
         let growth_bytes = growth_bytes(&request);
         if !self.has_space(growth_bytes) {
             Box::pin(self.out_of_space(who, &request, message.len(), growth_bytes)).await?;
@@ -90,6 +90,9 @@ impl Api {
         }
         let held = self.reserve_kv(call, &request, message.len(), retry).await;
         let permit = self.authorize_kv(who, &request).await?;
+        if call.is_raw {
+            ttl::read_replaced_lease(&mut request);
+        }
         let allowance = held.allowance;
         if growth_bytes > 0 && self.limit_of(who, Kind::WriteBytes).is_some() {
             let limited = self.call_limited(who, permit, request, held, retry.is_some());
