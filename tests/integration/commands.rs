@@ -182,6 +182,15 @@ fn the_remaining_ttl_of_a_key_is_shown() {
 }
 
 #[test]
+fn an_applied_write_whose_response_is_not_text_does_not_look_rejected() {
+    let server = Server::start();
+    server.http().request("PUT", "/v3/kv/raw/a", b"\xff").expect("a response");
+    let put = serde_json::json!({"key": "a", "value": "text", "prev_kv": true});
+    let (status, error) = server.call("/v3/kv/put?encoding=utf8", &put);
+    assert_eq!((status, server.get("a").as_deref()), (500, Some("text")), "{error}");
+}
+
+#[test]
 fn status_is_available_as_json() {
     let server = Server::start_with(|command| {
         command.arg("--quota-backend-bytes=5000000");

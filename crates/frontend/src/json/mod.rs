@@ -29,9 +29,10 @@ pub(super) struct JsonSchema {
 pub(super) const MALFORMED: Status =
     Status::fixed(Code::Internal, "failed to marshal the response");
 
-/// The error for a response that `?encoding=utf8` cannot represent. The call itself has succeeded.
+/// The error for a response that `?encoding=utf8` cannot represent. The call itself has succeeded, so
+/// the code must not be one that means "no effect". gRPC uses this one if it cannot encode a response.
 const NOT_UTF8: Status = Status::fixed(
-    Code::FailedPrecondition,
+    Code::Internal,
     "the request was executed, but its response has bytes that are not UTF-8: use encoding=base64",
 );
 
