@@ -12,7 +12,6 @@ pub mod compaction;
 pub mod history;
 pub mod shape;
 pub mod sizes;
-pub mod ttl;
 
 #[allow(missing_docs, clippy::all)]
 mod packages {

@@ -24,6 +24,7 @@
 //! chunked           the body of a large response     receiving   reads request bodies
 //! shutdown          closes connections on shutdown   frames      batches of gRPC frames
 //! close_reason      why a connection is closed       chunk       a part of a response body
+//! ttl               the lease IDs of raw values
 //! ```
 
 mod access;
@@ -54,6 +55,7 @@ mod route;
 mod shutdown;
 mod socket;
 mod startup;
+mod ttl;
 mod websocket;
 
 #[cfg(test)]

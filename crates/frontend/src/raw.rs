@@ -31,7 +31,6 @@ use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUni
 use cored_proto::etcdserverpb::request_op::Request as Operation;
 use cored_proto::etcdserverpb::response_op::Response as Outcome;
 use cored_proto::mvccpb::KeyValue;
-use cored_proto::ttl::{is_lease_of, new_lease_id};
 use futures_lite::StreamExt as _;
 use http::header::{
     ALLOW, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderMap,
@@ -45,6 +44,7 @@ use prost::Message as _;
 use super::body::Body;
 use super::chunked::{ChunkedBody, Format};
 use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
+use super::ttl::{is_lease_of, new_lease_id};
 use super::{CallMeter, ConnectionInfo, Front, Service, gateway, grpc, json, spawn};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.

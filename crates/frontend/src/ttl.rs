@@ -1,4 +1,4 @@
-//! The IDs of the leases behind `coredctl put --ttl` and `/v3/kv/raw/KEY?ttl=`.
+//! The IDs of the leases behind `/v3/kv/raw/KEY?ttl=`.
 //!
 //! An ID shows whether its lease was granted for a TTL of a key, so that the next write can revoke
 //! it. Any other lease belongs to a client, and is left alone.
@@ -11,13 +11,13 @@ use std::hash::{BuildHasher as _, RandomState};
 use sha2::{Digest as _, Sha256};
 
 /// Returns a random, positive ID that [`is_lease_of`] recognizes.
-pub fn new_lease_id(key: &[u8]) -> i64 {
+pub(super) fn new_lease_id(key: &[u8]) -> i64 {
     let random = RandomState::new().hash_one(key) as u32;
     lease_id(key, (random >> 1).max(1))
 }
 
 /// Whether `id` was granted for a TTL of `key`.
-pub fn is_lease_of(key: &[u8], id: i64) -> bool {
+pub(super) fn is_lease_of(key: &[u8], id: i64) -> bool {
     let nonce = (id >> 32) as u32;
     nonce != 0 && id == lease_id(key, nonce)
 }
