@@ -257,6 +257,67 @@ fn a_transaction_in_several_turns_has_the_same_writes_and_response_as_in_one() {
     }
 }
 
+/// Nested transactions whose compares overlap, repeat, and cross the boundaries of shards.
+fn random_conditions(random: &mut Random, depth: usize) -> pb::TxnRequest {
+    let mut txn = pb::TxnRequest::default();
+    for _ in 0..random.below(3) {
+        let mut key = || Bytes::from(vec![b'a' + 2 * random.below(8) as u8]);
+        let (key, end) = (key(), key());
+        let range_end = [Bytes::new(), Bytes::from_static(b"\0"), end][random.index(3)].clone();
+        txn.compare.push(pb::Compare {
+            key,
+            range_end,
+            result: random.below(4) as i32,
+            target: pb::compare::CompareTarget::Mod as i32,
+            target_union: Some(pb::compare::TargetUnion::ModRevision(6 * random.below(4) as i64)),
+        });
+    }
+    for branch in [&mut txn.success, &mut txn.failure] {
+        for _ in 0..random.index(3).min(depth) {
+            let request = Some(Op::RequestTxn(random_conditions(random, depth - 1)));
+            branch.push(pb::RequestOp { request });
+        }
+    }
+    txn
+}
+
+#[test]
+fn skipping_compares_does_not_change_the_branches() {
+    for seed in 0..3000 {
+        let random = &mut Random::new(seed);
+        let mut shard = Shard::new(Limits::SMALL);
+        for (revision, key) in (2..).zip('a'..='p').filter(|_| !random.one_in(4)) {
+            put(&mut shard, revision, &key.to_string(), 1, 0);
+        }
+        let request = random_conditions(random, 3);
+        let limits = Limits { turn_work_keys: 1 << random.below(8), ..Limits::SMALL };
+        let mut reads = TxnReads::new(request.clone(), Footprint::of(&request), limits);
+        for (start, end) in [(b"\0", b"e"), (b"e", b"j"), (b"j", b"\0")] {
+            reads.visit_shard(shard.store(), &[KeyRange::from_request(start, end)]);
+            while reads.is_paused() {
+                reads.visit_shard(shard.store(), &[]);
+            }
+        }
+        reads.choose_branches();
+        let (_, plan, _) = reads.finish(&Meter::unlimited());
+
+        let mut verdicts = txn::Verdicts::default();
+        let mut unvisited = vec![&request];
+        while let Some(txn) = unvisited.pop() {
+            for compare in &txn.compare {
+                let keys = KeyRange::from_request(&compare.key, &compare.range_end);
+                let verdict = verdicts.of(compare);
+                shard.store().scan(&keys, None, &mut |row| verdict.add(compare, &row));
+            }
+            for op in txn.success.iter().chain(&txn.failure) {
+                let Some(Op::RequestTxn(nested)) = &op.request else { unreachable!() };
+                unvisited.push(nested);
+            }
+        }
+        assert_eq!(plan, verdicts.choose(&request), "seed {seed}");
+    }
+}
+
 fn put(shard: &mut Shard, at: i64, key: &str, version: i64, lease: i64) {
     let (create, lease) = (Revision(at + 1 - version), LeaseId(lease));
     let change = ChangeRef::Put { value: b"v", create, version, lease };

@@ -102,6 +102,11 @@ impl ValueRead {
         self.values.iter().map(|value| u64::from(value.place.len)).sum()
     }
 
+    /// How much a read of whole values takes from the file, including the gaps between them.
+    fn span_bytes(&self) -> u64 {
+        self.values[self.values.len() - 1].place.end() - self.values[0].place.offset
+    }
+
     /// Whether `value`, which is after this read's values in file order, is close enough to share
     /// the read.
     fn can_include(&self, value: &StoredValue) -> bool {
@@ -233,22 +238,45 @@ impl Store {
         }
     }
 
+    /// Requests the value of `version` for the next attempt, unless it is in the cache. This is for
+    /// an operation that drops its held values while it waits, so a held value is requested too.
+    /// Otherwise two sets of values could evict each other from a small cache in turns, and the
+    /// operation would advance by only one row for each set that it reads.
+    pub fn prefetch(&self, version: VersionRef<'_>) {
+        let Some(value) = version.stored() else { return };
+        if self.attempt.held.get(&value.id()).is_some() {
+            self.note_missing(value);
+        } else {
+            self.look_up(value);
+        }
+    }
+
     /// Looks for `value` in the cache, and notes it as missing if it is not there.
     #[inline]
     fn look_up(&self, value: StoredValue) -> Option<Arc<[u8]>> {
-        let Attempt { missing, missing_bytes, is_used, cache_hits, cache_misses, .. } =
-            &self.attempt;
         let checkpoint = self.checkpoint.get().expect("stored values belong to the checkpoint");
         let found = checkpoint.cache().get(value.id());
         if found.is_some() {
-            cache_hits.update(|hits| hits + 1);
-        } else if self.can_miss_more() {
+            self.attempt.cache_hits.update(|hits| hits + 1);
+        } else {
+            self.note_missing(value);
+        }
+        found
+    }
+
+    fn note_missing(&self, value: StoredValue) {
+        let Attempt { missing, missing_bytes, is_used, cache_misses, .. } = &self.attempt;
+        if self.can_miss_more() {
             missing.borrow_mut().push(value);
             missing_bytes.update(|bytes| bytes + value.place.len as usize);
             cache_misses.update(|misses| misses + 1);
             is_used.set(true);
         }
-        found
+    }
+
+    /// How much the disk must read for the whole values that the current attempt lacks.
+    pub fn missing_disk_bytes(&self) -> u64 {
+        self.missing_reads().iter().map(ValueRead::span_bytes).sum()
     }
 
     /// Whether the current attempt lacks a value.
@@ -284,13 +312,31 @@ impl Store {
     fn take_missing(&mut self) -> Option<MissingValues> {
         let held = HeldValues(std::mem::take(self.attempt.held.as_mut()));
         let is_retry = std::mem::take(&mut self.attempt.is_retry);
-        let mut missing = self.attempt.missing.take();
+        let mut reads = self.missing_reads();
+        self.attempt.missing.take();
         self.attempt.missing_bytes.set(0);
+        for extents in self.attempt.missing_extents.take() {
+            reads.push(ValueRead {
+                checkpoint: Arc::clone(self.checkpoint.get()?),
+                values: Vec::new(),
+                extents: Some(extents),
+                fills_cache: true,
+            });
+        }
+        if reads.is_empty() {
+            return None;
+        }
+        Some(MissingValues { reads, held, is_retry })
+    }
+
+    /// Groups the missing values into disk reads.
+    fn missing_reads(&self) -> Vec<ValueRead> {
+        let mut missing = self.attempt.missing.borrow_mut();
         missing.sort_unstable();
         missing.dedup();
-        let checkpoint = self.checkpoint.get()?;
         let mut reads = Vec::<ValueRead>::new();
-        for value in missing {
+        let Some(checkpoint) = self.checkpoint.get() else { return reads };
+        for &value in missing.iter() {
             match reads.last_mut() {
                 Some(read) if read.can_include(&value) => read.values.push(value),
                 _ => reads.push(ValueRead {
@@ -301,18 +347,7 @@ impl Store {
                 }),
             }
         }
-        for extents in self.attempt.missing_extents.take() {
-            reads.push(ValueRead {
-                checkpoint: Arc::clone(checkpoint),
-                values: Vec::new(),
-                extents: Some(extents),
-                fills_cache: true,
-            });
-        }
-        if reads.is_empty() {
-            return None;
-        }
-        Some(MissingValues { reads, held, is_retry })
+        reads
     }
 
     /// How many stored values this store has found in the cache.

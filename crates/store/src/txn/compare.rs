@@ -1,6 +1,7 @@
 //! Evaluates a transaction's compares row by row, so that the rows need not be available together.
 //! They can come from several shards in sequence, or from a scan that takes several turns. A
-//! compare's result so far is its *verdict*.
+//! compare's result so far is its *verdict*. A transaction's *condition* is that all of its own
+//! compares hold.
 
 use std::cell::LazyCell;
 use std::cmp::Ordering;
@@ -8,6 +9,7 @@ use std::collections::HashMap;
 
 use cored_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::request_op::Request;
 
 use super::{Plan, State};
 use crate::mvcc::VersionRef;
@@ -15,7 +17,7 @@ use crate::types::KeyRange;
 use crate::work::Meter;
 
 /// A compare's result over the rows seen so far.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum Verdict {
     #[default]
     NoRows,
@@ -26,7 +28,7 @@ pub enum Verdict {
 impl Verdict {
     /// Adds a row from the compared range. Returns whether further rows can change the result.
     pub fn add(&mut self, compare: &pb::Compare, row: &VersionRef<'_>) -> bool {
-        let holds = !matches!(self, Verdict::Fails) && row_holds(compare, Some(row));
+        let holds = *self != Verdict::Fails && row_holds(compare, Some(row));
         *self = if holds { Verdict::Holds } else { Verdict::Fails };
         holds
     }
@@ -73,6 +75,131 @@ impl Verdicts {
     }
 }
 
+/// The compares of a transaction and of all nested ones, while the shards evaluate them in ascending
+/// key order. It knows which of them can still affect the chosen branches:
+///
+/// ```text
+/// if a, b            a has failed in this shard or an earlier one
+/// then  if c …       b and c need no rows
+/// else  if d …       d does
+/// ```
+#[derive(Clone, Default, Debug)]
+pub(super) struct Compares {
+    /// A transaction's own compares precede those of its nested transactions.
+    entries: Vec<Entry>,
+    conditions: Vec<Condition>,
+    pub(super) verdicts: Verdicts,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    compare: pb::Compare,
+    /// An index into [`Compares::conditions`].
+    condition: usize,
+    /// Whether it is known to hold for all of its keys.
+    has_held: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Condition {
+    /// `None` for the outermost transaction.
+    parent: Option<Branch>,
+    /// How many of its compares are not yet known to hold.
+    open: usize,
+    has_failed: bool,
+}
+
+/// The branch that runs if the result of a condition is `is_success`.
+#[derive(Clone, Copy, Debug)]
+struct Branch {
+    condition: usize,
+    is_success: bool,
+}
+
+impl Condition {
+    fn result(&self) -> Option<bool> {
+        if self.has_failed {
+            Some(false)
+        } else if self.open == 0 {
+            Some(true)
+        } else {
+            None
+        }
+    }
+}
+
+impl Compares {
+    pub(super) fn of(txn: &pb::TxnRequest) -> Compares {
+        let mut compares = Compares::default();
+        compares.add(txn, None);
+        compares
+    }
+
+    fn add(&mut self, txn: &pb::TxnRequest, parent: Option<Branch>) {
+        let condition = self.conditions.len();
+        self.conditions.push(Condition { parent, open: txn.compare.len(), has_failed: false });
+        for compare in &txn.compare {
+            self.entries.push(Entry { compare: compare.clone(), condition, has_held: false });
+        }
+        for is_success in [true, false] {
+            for op in super::branch(txn, is_success) {
+                if let Some(Request::RequestTxn(nested)) = &op.request {
+                    self.add(nested, Some(Branch { condition, is_success }));
+                }
+            }
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn get(&mut self, index: usize) -> (&pb::Compare, &mut Verdict) {
+        let compare = &self.entries[index].compare;
+        (compare, self.verdicts.of(compare))
+    }
+
+    /// Whether further rows of the compare at `index` can affect which branches run.
+    pub(super) fn is_needed(&self, index: usize) -> bool {
+        let entry = &self.entries[index];
+        let mut condition = &self.conditions[entry.condition];
+        if entry.has_held || condition.has_failed {
+            return false;
+        }
+        while let Some(branch) = condition.parent {
+            condition = &self.conditions[branch.condition];
+            if condition.result() == Some(!branch.is_success) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Called once a shard has evaluated the compare at `index`. The keys below `visited_end` have
+    /// been visited, or all keys if it is `None`.
+    pub(super) fn settle(&mut self, index: usize, visited_end: Option<&[u8]>) {
+        let Entry { compare, condition, has_held } = &mut self.entries[index];
+        debug_assert!(!*has_held, "a compare is evaluated after its result is known");
+        let keys = KeyRange::from_request(&compare.key, &compare.range_end);
+        let is_complete = match (keys.end.as_deref(), visited_end) {
+            (_, None) => true,
+            (None, Some(_)) => false,
+            (Some(end), Some(visited_end)) => end <= visited_end || keys.is_empty(),
+        };
+        let verdict = *self.verdicts.of(compare);
+        if !is_complete && verdict != Verdict::Fails {
+            return;
+        }
+        let condition = &mut self.conditions[*condition];
+        if verdict.holds(compare) {
+            *has_held = true;
+            condition.open -= 1;
+        } else {
+            condition.has_failed = true;
+        }
+    }
+}
+
 /// Evaluates a compare in one call. `state` must have all keys in the compared range.
 pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) -> bool {
     let mut verdict = Verdict::default();
@@ -96,9 +223,9 @@ pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) ->
         add(row);
     }
     // If a value was not in memory, this result is discarded and the transaction is retried (R17).
-    // Report the compare as satisfied, so that the later compares run too and request their values
-    // in the same attempt.
-    has_missed || verdict.holds(compare)
+    // Unless another row has failed, report the compare as satisfied, so that the later compares run
+    // too and request their values in the same attempt.
+    if has_missed { verdict != Verdict::Fails } else { verdict.holds(compare) }
 }
 
 /// Whether a compare needs the values of its rows, and not only their metadata.

@@ -2,9 +2,11 @@
 //! too many for one turn. It visits the shards in ascending key order, in two passes:
 //!
 //! ```text
-//! pass 1  each shard evaluates the compares on its keys (skipped if there are no compares)
+//! pass 1  each shard evaluates on its keys the compares that can still affect the branches
 //! pass 2  each shard adds the rows that the chosen branches need
 //! ```
+//!
+//! The first pass is skipped if there are no compares.
 //!
 //! Each shard receives the rows collected so far, so it knows how many more a limit allows and
 //! copies only rows that can end up in the response. For a range deleted without `prev_kv`, a shard
@@ -25,21 +27,22 @@ use cored_proto::etcdserverpb as pb;
 use pb::range_request::SortTarget;
 use pb::request_op::Request;
 
+use super::compare::Compares;
 use super::footprint::within;
 use super::gathered_state::{GatheredState, OwnedRow};
 use super::range_request::{keys_of, revision_of};
-use super::{Footprint, Growth, Plan, Selection, State as _, TxnError, Verdicts, WriteSet};
+use super::{Footprint, Growth, Plan, Selection, State as _, TxnError, Verdict, WriteSet};
 use crate::limits::Limits;
 use crate::mvcc::{Store, VERSION_BYTES, Value, VersionRef};
 use crate::probe::probe_if;
 use crate::redo::{CHUNK_BYTES, Chunk};
 use crate::types::{KeyRange, Revision};
-use crate::work::Meter;
+use crate::work::{BYTES_PER_KEY, Meter};
 
-/// When a value must be read from the disk, a scan also requests the values of the next rows, up to
-/// this many keys and bytes.
-const PREFETCHED_KEYS_MAX: usize = 2048;
-const PREFETCHED_BYTES_MAX: usize = 4 << 20;
+/// When a value must be read from the disk, a scan also requests the values of the next rows. It
+/// looks ahead by at most this fraction (1/n) of a turn's work, which is 4 MiB in the server. The next
+/// turn must be able to use all those values, because it drops the rest when it ends.
+const PREFETCH_DIVISOR: usize = 8;
 
 /// A transaction's reads from the shards visited so far.
 ///
@@ -50,9 +53,7 @@ const PREFETCHED_BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Default, Debug)]
 pub struct TxnReads {
     txn: Arc<pb::TxnRequest>,
-    /// The transaction's compares, including nested ones.
-    compares: Vec<pb::Compare>,
-    verdicts: Verdicts,
+    compares: Compares,
     /// The chosen branches; `None` until all shards have evaluated the compares.
     plan: Option<Plan>,
     /// One per operation on the chosen branches, in execution order.
@@ -66,6 +67,9 @@ pub struct TxnReads {
     empty_write_set: WriteSet,
     /// The work so far, in keys.
     work_keys: usize,
+    /// What the disk has been asked to read so far. That includes prefetched values that were never
+    /// used, values that were read twice, and the gaps between values.
+    disk_bytes: u64,
     /// The work since the last pause, in keys.
     turn_keys: usize,
     paused: Option<Visit>,
@@ -87,6 +91,8 @@ struct Visit {
     /// The number of compares or operations that have begun. The current one has the index
     /// `begun - 1`.
     begun: usize,
+    /// The transaction's work before the current compare began, in keys.
+    earlier_work_keys: usize,
     /// The keys that the current operation has yet to count.
     uncounted: VecDeque<KeyRange>,
     /// The keys that the current compare or operation has yet to read.
@@ -161,9 +167,10 @@ impl TxnReads {
     pub fn new(txn: pb::TxnRequest, footprint: Footprint, limits: Limits) -> TxnReads {
         let state =
             GatheredState { compacted: Revision::NEVER, limits, ..GatheredState::default() };
-        let mut reads = TxnReads { txn: Arc::new(txn), footprint, state, ..TxnReads::default() };
-        add_compares(&reads.txn, &mut reads.compares);
-        if reads.compares.is_empty() {
+        let compares = Compares::of(&txn);
+        let txn = Arc::new(txn);
+        let mut reads = TxnReads { txn, compares, footprint, state, ..TxnReads::default() };
+        if reads.compares.count() == 0 {
             reads.choose_branches();
         }
         reads
@@ -175,7 +182,7 @@ impl TxnReads {
         if self.plan.is_some() {
             return false;
         }
-        let plan = self.verdicts.choose(&self.txn);
+        let plan = self.compares.verdicts.choose(&self.txn);
         let operations = plan.operations(&self.txn);
         self.empty_write_set = WriteSet::for_operations(operations.iter().copied());
         let mut reads: Vec<_> = operations.into_iter().map(OperationRead::of).collect();
@@ -225,6 +232,7 @@ impl TxnReads {
         }
         self.work_keys += meter.used();
         self.turn_keys += meter.used();
+        self.disk_bytes += store.missing_disk_bytes();
         probe_if("a transaction's reads continue in a later turn", !is_done);
         if is_done { self.list(store) } else { self.paused = Some(visit) }
     }
@@ -244,25 +252,46 @@ impl TxnReads {
 
     /// Takes one step of the first pass. Returns whether the visit is done.
     fn compare(&mut self, store: &Store, visit: &mut Visit, meter: &Meter) -> bool {
-        let Some(range) = visit.unread.pop_front() else {
-            let Some(compare) = self.compares.get(visit.begun) else { return true };
+        let work_keys = self.work_keys + meter.used();
+        if visit.unread.is_empty() {
+            if visit.begun == self.compares.count() {
+                return true;
+            }
+            visit.begun += 1;
+            visit.earlier_work_keys = work_keys;
+            meter.keys(1);
+            if !self.compares.is_needed(visit.begun - 1) {
+                return false;
+            }
+        }
+        // Any row can end a compare, so a prefetch may be wasted. It therefore reads only as much
+        // as this compare has used so far.
+        let prefetch_keys = self.prefetch_keys_max().min(work_keys - visit.earlier_work_keys);
+        let (compare, verdict) = self.compares.get(visit.begun - 1);
+        if let Some(range) = visit.unread.pop_front() {
+            let mut add = |row| verdict.add_metered(compare, &row, meter);
+            let needs_value = &|_: &VersionRef<'_>| super::compare::reads_value(compare);
+            let needed = NeededValues { needs_value, rows_max: usize::MAX, prefetch_keys };
+            if let Some(rest) = needed.scan(store, &range, None, meter, &mut add) {
+                visit.unread.push_front(rest);
+            }
+        } else {
             let keys = KeyRange::from_request(&compare.key, &compare.range_end);
             visit.unread.extend(within(&keys, &visit.owned));
-            visit.begun += 1;
-            meter.keys(1);
-            return false;
-        };
-        let compare = &self.compares[visit.begun - 1];
-        let verdict = self.verdicts.of(compare);
-        let mut add = |row| verdict.add_metered(compare, &row, meter);
-        let needed = NeededValues {
-            needs_value: &|_| super::compare::reads_value(compare),
-            rows_max: usize::MAX,
-        };
-        if let Some(rest) = needed.scan(store, &range, None, meter, &mut add) {
-            visit.unread.push_back(rest);
+        }
+        if *verdict == Verdict::Fails {
+            visit.unread.clear();
+        }
+        if visit.unread.is_empty()
+            && let Some(last) = visit.owned.last()
+        {
+            self.compares.settle(visit.begun - 1, last.end.as_deref());
         }
         false
+    }
+
+    fn prefetch_keys_max(&self) -> usize {
+        self.state.limits.turn_work_keys / PREFETCH_DIVISOR
     }
 
     /// Takes one step of the second pass. Returns whether the visit is done.
@@ -274,6 +303,7 @@ impl TxnReads {
             self.begin_read(store, visit, meter);
             return false;
         }
+        let prefetch_keys = self.prefetch_keys_max();
         let read = &mut self.reads[visit.begun - 1];
         let at = revision_of(&read.request);
         if at.is_some_and(|at| at < self.state.compacted) {
@@ -290,7 +320,7 @@ impl TxnReads {
             let other_bytes = self.bytes - read.bytes;
             let other_rows = self.rows - read.rows_in_totals();
             let bytes_max = self.state.limits.txn_read_bytes.saturating_sub(other_bytes);
-            read.add(store, &mut visit.unread, bytes_max, meter);
+            read.add(store, &mut visit.unread, bytes_max, prefetch_keys, meter);
             self.bytes = other_bytes + read.bytes;
             self.rows = other_rows + read.rows_in_totals();
         }
@@ -374,7 +404,10 @@ impl TxnReads {
 
     /// The limit that the transaction exceeded, if any. The rows are then incomplete.
     pub fn rejection(&self) -> Option<TxnError> {
-        if self.work_keys > self.state.limits.txn_work_keys {
+        // The two are not added, because the work includes the values that were used. A transaction
+        // that wastes no reads thus has the same limit whichever of its values are in memory.
+        let disk_keys = self.disk_bytes as usize / BYTES_PER_KEY;
+        if self.work_keys.max(disk_keys) > self.state.limits.txn_work_keys {
             return Some(TxnError::TooMuchWork);
         }
         // The most rows that fit in a response, plus the extra row that each operation may read to
@@ -469,6 +502,7 @@ impl OperationRead {
         store: &Store,
         ranges: &mut VecDeque<KeyRange>,
         bytes_max: usize,
+        prefetch_keys: usize,
         meter: &Meter,
     ) {
         // With a limit, new rows can displace those gathered earlier, so the selection starts again
@@ -493,7 +527,8 @@ impl OperationRead {
         let needs_value = |row: &VersionRef<'_>| {
             !request.keys_only && super::passes_filters(request, row.create, row.modified)
         };
-        let needed = NeededValues { needs_value: &needs_value, rows_max: super::read_max(request) };
+        let rows_max = super::read_max(request);
+        let needed = NeededValues { needs_value: &needs_value, rows_max, prefetch_keys };
         let can_continue = || !meter.is_turn_over() && !store.has_missed();
         while wants_more && scanned < ranges.len() && (scanned == 0 || can_continue()) {
             rest = needed.scan(store, &ranges[scanned], revision_of(request), meter, &mut |row| {
@@ -531,6 +566,8 @@ struct NeededValues<'f> {
     needs_value: &'f dyn Fn(&VersionRef<'_>) -> bool,
     /// The most rows that the caller can use. No more values than this are prefetched.
     rows_max: usize,
+    /// How far a prefetch looks ahead, in keys of work.
+    prefetch_keys: usize,
 }
 
 impl NeededValues<'_> {
@@ -555,27 +592,16 @@ impl NeededValues<'_> {
         });
         let Some(key) = missing else { return rest };
         let rest = KeyRange { start: key.to_vec(), end: range.end.clone() };
-        // Prefetching is not charged, so that whether a transaction is too large does not depend on
-        // which values are in memory.
         let at = at.unwrap_or(Revision::MAX);
         let mut bytes = 0;
-        store.scan_some(&rest, at, self.rows_max.min(PREFETCHED_KEYS_MAX), &mut |row| {
+        store.scan_some(&rest, at, self.rows_max.min(self.prefetch_keys), &mut |row| {
+            bytes += row.value.len();
             if (self.needs_value)(&row) {
-                bytes += row.value.len();
-                store.read_value(row);
+                store.prefetch(row);
             }
-            bytes < PREFETCHED_BYTES_MAX
+            bytes < self.prefetch_keys * BYTES_PER_KEY
         });
         Some(rest)
-    }
-}
-
-fn add_compares(txn: &pb::TxnRequest, all: &mut Vec<pb::Compare>) {
-    all.extend_from_slice(&txn.compare);
-    for op in txn.success.iter().chain(&txn.failure) {
-        if let Some(Request::RequestTxn(nested)) = &op.request {
-            add_compares(nested, all);
-        }
     }
 }
 

@@ -1,7 +1,9 @@
 //! Operations that wait for values from the disk. There is no cache, so each use needs a read.
 
 use cored_store::format_version::Release;
-use pb::compare::{CompareTarget, TargetUnion};
+use cored_store::txn::TxnError;
+use cored_store::work::BYTES_PER_KEY;
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 use super::*;
 use crate::request::{Slice, SliceOutput};
@@ -330,4 +332,130 @@ fn a_large_row_that_is_sent_in_parts_is_read_about_once() {
     let response = pb::RangeResponse::decode(&kvs[..]).expect("well encoded");
     assert!(response.kvs[0].value == large_value("a", 1));
     assert!(read_bytes < LARGE_BYTES / 4 * 5, "{read_bytes}");
+}
+
+const VALUE_BYTES: u64 = 2000;
+
+/// A node whose two shards have the keys `a000` to `a099` and `x000` to `x099` on the disk. `gap_bytes`
+/// of history lie between two neighbors.
+fn stored_ranges(gap_bytes: usize) -> Node {
+    let mut node = two();
+    node.turn(0, vec![Input::Release { member: 1, release: Release::OWN }]);
+    node.tick(100);
+    for prefix in ["a", "x"] {
+        for n in 0..100 {
+            let key = format!("{prefix}{n:03}");
+            if gap_bytes > 0 {
+                node.put(0, &key, &"-".repeat(gap_bytes));
+            }
+            node.put(0, &key, &"v".repeat(VALUE_BYTES as usize));
+        }
+    }
+    node.send(0, Request::Checkpoint);
+    node.settle();
+    node.finish_build();
+    node
+}
+
+/// Compares the values from the key `from` on with `"w"`. Only `Less` holds.
+fn values_from(from: &str, result: CompareResult) -> pb::Compare {
+    pb::Compare {
+        key: from.to_owned().into(),
+        range_end: "y".into(),
+        result: result as i32,
+        target: CompareTarget::Value as i32,
+        target_union: Some(TargetUnion::Value("w".into())),
+    }
+}
+
+fn nested(compare: Vec<pb::Compare>) -> pb::RequestOp {
+    let txn = pb::TxnRequest { compare, ..Default::default() };
+    pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(txn)) }
+}
+
+/// What a request has needed from the disk.
+struct DiskUse {
+    reply: Result<Reply, Error>,
+    values: u64,
+    reads: usize,
+}
+
+impl Node {
+    fn disk_use(&mut self, txn: pb::TxnRequest) -> DiskUse {
+        let id = self.send(0, Request::Txn(txn));
+        self.settle();
+        let mut bytes = 0;
+        let mut reads = 0;
+        while let Some((_, _, read)) = self.reads.front() {
+            bytes += read.bytes();
+            reads += 1;
+            self.read_next();
+        }
+        let reply = self.replies.remove(&id).expect("a reply");
+        DiskUse { reply, values: bytes / VALUE_BYTES, reads }
+    }
+}
+
+#[test]
+fn a_compare_that_fails_at_its_first_key_reads_one_value() {
+    let mut node = stored_ranges(0);
+    let fails = |n| nested(vec![values_from(&format!("a{n:03}"), CompareResult::Equal)]);
+    let success = (0..20).map(|n| fails(n * 37 % 100)).collect();
+    let used = node.disk_use(pb::TxnRequest { success, ..Default::default() });
+    assert!(used.reply.is_ok());
+    assert_eq!(used.values, 20);
+}
+
+#[test]
+fn a_compare_that_holds_reads_each_value_once_and_in_batches() {
+    let mut node = stored_ranges(0);
+    let compare = vec![values_from("a", CompareResult::Less)];
+    let used = node.disk_use(pb::TxnRequest { compare, ..Default::default() });
+    assert!(matches!(used.reply, Ok(Reply { body: ReplyBody::Txn(txn), .. }) if txn.succeeded));
+    assert_eq!(used.values, 200);
+    assert!(used.reads < 20, "{} reads", used.reads);
+}
+
+#[test]
+fn a_compare_that_cannot_affect_the_result_reads_nothing() {
+    let mut node = stored_ranges(0);
+    let costly = || vec![values_from("a", CompareResult::Less)];
+    let exists = |key: &'static str| {
+        let result = CompareResult::Greater as i32;
+        vec![pb::Compare { key: key.into(), result, ..Default::default() }]
+    };
+    let txn = |compare, success, failure| pb::TxnRequest { compare, success, failure };
+    for txn in [
+        txn([exists("absent"), costly()].concat(), vec![], vec![]),
+        txn(exists("absent"), vec![nested(costly())], vec![]),
+        txn(exists("a000"), vec![], vec![nested(costly())]),
+        txn(vec![], vec![], vec![nested(costly())]),
+    ] {
+        let used = node.disk_use(txn.clone());
+        assert_eq!((used.reply.is_ok(), used.values), (true, 0), "{txn:?}");
+    }
+}
+
+#[test]
+fn what_the_disk_reads_between_the_values_counts_toward_the_limit() {
+    let compare = vec![values_from("a", CompareResult::Less); 5];
+    let txn = pb::TxnRequest { compare, ..Default::default() };
+    assert!(stored_ranges(0).disk_use(txn.clone()).reply.is_ok());
+    let gap_bytes = 15_000;
+    let used = stored_ranges(gap_bytes).disk_use(txn);
+    assert_eq!(used.reply.err(), Some(TxnError::TooMuchWork.into()));
+    let gaps = used.values as usize - used.reads;
+    assert!(gaps * gap_bytes <= Limits::SMALL.txn_work_keys * BYTES_PER_KEY);
+}
+
+#[test]
+fn a_compare_that_has_failed_in_memory_requests_no_values_for_later_ones() {
+    let mut node = stored_ranges(0);
+    node.put(0, "a001", "z");
+    let compare = [("a000", "a002"), ("a050", "")].map(|(key, end)| pb::Compare {
+        range_end: end.into(),
+        ..values_from(key, CompareResult::Less)
+    });
+    let used = node.disk_use(pb::TxnRequest { compare: compare.into(), ..Default::default() });
+    assert_eq!((used.reply.is_ok(), used.values), (true, 1));
 }

@@ -302,6 +302,20 @@ fn attempts_converge_without_a_cache_and_adjacent_values_share_a_read() {
 }
 
 #[test]
+fn a_prefetch_requests_the_held_values_too() {
+    let mut member = Member::new(0, 1..=2);
+    member.checkpoint();
+    member.store.prefetch(member.latest(2));
+    read_missing(&mut member.store);
+    for key in [1, 2] {
+        member.store.prefetch(member.latest(key));
+    }
+    let missing = member.store.end_attempt().expect("there is no cache");
+    assert_eq!(missing.held.bytes(), value(2).len() as u64);
+    assert_eq!(missing.read_bytes(), (value(1).len() + value(2).len()) as u64);
+}
+
+#[test]
 fn the_cache_holds_the_latest_values_and_those_that_were_read() {
     let mut member = Member::new(1 << 20, [1, 1]);
     member.checkpoint();
