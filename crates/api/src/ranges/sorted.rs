@@ -19,7 +19,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use cored_engine::request::{Error, SLICE_BYTES, SliceOutput, SortBounds};
 use cored_engine::shard::encode_kvs;
 use cored_proto::mvccpb::KeyValue;
@@ -83,7 +83,11 @@ impl Sorter {
             count += sliced.keys as i64;
             rows += sliced.rows;
             rows_bytes += sliced.bytes;
-            let Some(first) = sliced.sorted.pop().map(|kv| Row { kv, order }) else { continue };
+            let Some(mut first) = sliced.sorted.pop().map(|kv| Row { kv, order }) else { continue };
+            if !order.needs_values() {
+                // A few large values would fill the index. Each pass would then read the whole range.
+                first.kv.value = Bytes::new();
+            }
             let (first, start) = match chunk.take() {
                 Some((earlier, start)) => (earlier.min(first), start),
                 None => (first, start),
