@@ -250,12 +250,17 @@ impl Api {
     ) -> Result<u64, Status> {
         let mut bytes = 0;
         for key in keys {
-            let range =
-                pb::RangeRequest { key, revision: at.0, serializable: true, ..<_>::default() };
+            // The filter avoids reading the values of a branch that did not run.
+            let range = pb::RangeRequest {
+                key,
+                revision: at.0,
+                min_mod_revision: at.0,
+                serializable: true,
+                ..Default::default()
+            };
             let rows = self.call_range(permit, range).await?.1.kvs;
             let found = pb::RangeResponse::decode(rows).expect("a valid message");
-            let written = found.kvs.first().filter(|kv| kv.mod_revision == at.0);
-            bytes += written.map_or(0, |kv| kv.value.len() as u64);
+            bytes += found.kvs.first().map_or(0, |kv| kv.value.len() as u64);
         }
         Ok(bytes)
     }
@@ -294,4 +299,34 @@ fn exceeded(kind: Kind, subject: &[u8], tenant: &Tenant) -> Status {
     tenant.meters[kind].count_rejection();
     let message = tenants::rejection(kind, subject, tenant.max(kind).unwrap_or(0));
     Status { code: Code::ResourceExhausted, message: message.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+    use crate::tests::double::World;
+
+    #[test]
+    fn only_the_values_that_a_write_has_stored_are_read_to_charge_it() {
+        let mut world = World::new();
+        for (key, bytes) in [("old", 1 << 20), ("new", 10)] {
+            let value = vec![0; bytes].into();
+            let put = pb::PutRequest { key: key.into(), value, ..Default::default() };
+            world.call::<pb::PutResponse>("etcdserverpb.KV/Put", &put).expect("puts");
+        }
+        let api = world.api.clone();
+        let keys = BTreeSet::from(["old".into(), "new".into()]);
+        let mut stored = pin!(api.stored(Permit::MEMBER, keys, Revision(3)));
+        let bytes = loop {
+            match stored.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(bytes) => break bytes,
+                Poll::Pending => world.run(),
+            }
+        };
+        assert_eq!(bytes, Ok(10));
+        assert!(!world.model.requests.iter().any(|sent| matches!(sent, Request::Slice(_))));
+    }
 }
