@@ -38,7 +38,7 @@ impl Code {
     }
 }
 
-/// A large response has lost its pinned revision. A write that it reports on has been applied.
+/// A large response has lost its pinned revision.
 pub(crate) const PIN_REVOKED: Status = Status::fixed(
     Code::Aborted,
     "the response was aborted: its compacted revision had to be freed to stay within the quota",

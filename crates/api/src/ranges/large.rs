@@ -15,6 +15,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_store::txn;
 use cored_store::types::KeyRange;
+use cored_store::work::Meter;
 use futures_lite::stream::{self, Stream, StreamExt};
 use prost::Message as _;
 use prost::encoding::{WireType, decode_varint, encode_varint, encoded_len_varint};
@@ -116,6 +117,12 @@ impl Rows {
         let reader = Reader::new(queue, range, held);
         let rest = Remainder { keys, rows, unfinished: 0..0 };
         Rows { reader, field_key: KVS, rest, sorter: None }
+    }
+
+    /// Charges the rows that are read to `meter`, if there is one.
+    pub(super) fn metered(mut self, meter: Option<Rc<Meter>>) -> Rows {
+        self.reader.meter = meter;
+        self
     }
 
     /// Call after the first pass. From now on the rows are read as the client accepts them, and no

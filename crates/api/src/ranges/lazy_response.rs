@@ -9,6 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use cored_engine::request::{LargeRange, RangeReply};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::sizes::MESSAGE_BYTES_MAX;
+use cored_store::work::Meter;
 use futures_lite::stream;
 use prost::encoding::{WireType, encode_varint};
 
@@ -49,8 +50,8 @@ pub(crate) struct Parts {
 
 enum Part {
     Bytes(Bytes),
-    /// A range's rows, to be encoded with this field key.
-    Rows(u8, LargeRange),
+    /// A range's rows, to be encoded with this field key, and what they are charged to.
+    Rows(u8, LargeRange, Option<Rc<Meter>>),
 }
 
 impl Parts {
@@ -64,10 +65,12 @@ impl Parts {
         queue: &Rc<RequestQueue>,
         header: Option<pb::ResponseHeader>,
         range: LargeRange,
+        meter: Option<&Rc<Meter>>,
         held: &mut Reservation,
     ) -> Result<Parts, Status> {
         let mut rows = Parts::default();
-        let RangeSummary { count, more, .. } = rows.add_rows(queue, KVS, range, held).await?;
+        let RangeSummary { count, more, .. } =
+            rows.add_rows(queue, KVS, range, meter, held).await?;
         let head = RangeReply { kvs: BytesMut::new(), more, count };
         let mut response = Parts::of(range_response(header, head));
         response.append(rows);
@@ -84,13 +87,15 @@ impl Parts {
         queue: &Rc<RequestQueue>,
         key: u8,
         range: LargeRange,
+        meter: Option<&Rc<Meter>>,
         held: &mut Reservation,
     ) -> Result<RangeSummary, Status> {
-        let mut rows = Rows::new(queue, range.clone(), std::mem::take(held));
+        let mut rows =
+            Rows::new(queue, range.clone(), std::mem::take(held)).metered(meter.cloned());
         let measured = rows.measure(true).await?;
         *held = rows.into_held();
         self.len_bytes += measured.rows_bytes;
-        self.parts.push_back(Part::Rows(key, range));
+        self.parts.push_back(Part::Rows(key, range, meter.cloned()));
         Ok(measured)
     }
 
@@ -137,8 +142,10 @@ impl Parts {
         };
         if len_bytes > KEPT_BYTES_MAX as u64 {
             let window = Window::default();
-            let is_sorted =
-                |part: &Part| matches!(part, Part::Rows(_, range) if needs_sorting(&range.request));
+            let is_sorted = |part: &Part| match part {
+                Part::Rows(_, range, _) => needs_sorting(&range.request),
+                Part::Bytes(_) => false,
+            };
             let account = reader.held.account().clone();
             if kept_bytes <= account.chunk_bytes_max() && !reader.parts.iter().any(is_sorted) {
                 reader.held = reader.held.start_sending(0);
@@ -194,9 +201,9 @@ impl PartReader {
                     self.held.received(bytes.len());
                     return Ok(Some(bytes));
                 }
-                Some(Part::Rows(key, range)) => {
+                Some(Part::Rows(key, range, meter)) => {
                     let held = std::mem::take(&mut self.held);
-                    let mut rows = Rows::new(&self.queue, range, held);
+                    let mut rows = Rows::new(&self.queue, range, held).metered(meter);
                     rows.field_key = key;
                     if let Some(window) = &self.window {
                         rows.read_on_demand(window);

@@ -97,7 +97,7 @@ impl Api {
             if range.revision > at.revision.0 {
                 return Err(Error::from(TxnError::FutureRevision).into());
             }
-            let Some(body) = self.range_at(at, range).await? else { return Ok(None) };
+            let Some(body) = self.range_at(at, range, held).await? else { return Ok(None) };
             let pin = match range.revision {
                 0 => Some(Arc::clone(&at.pin)),
                 revision => self.settings.pins.pin(Revision(revision)),
@@ -112,9 +112,11 @@ impl Api {
                 RangeResult::Whole(RangeReply { count, .. }) => {
                     let rows =
                         LargeRange { request: Arc::new(range.clone()), pin, count: Some(count) };
-                    Parts::range(&self.queue, header, rows, held).await?
+                    Parts::range(&self.queue, header, rows, None, held).await?
                 }
-                RangeResult::Large(rows) => Parts::range(&self.queue, header, rows, held).await?,
+                RangeResult::Large(rows) => {
+                    Parts::range(&self.queue, header, rows, None, held).await?
+                }
             };
             parts.add_operation(RESPONSE_RANGE, response);
         }
@@ -127,13 +129,15 @@ impl Api {
         &self,
         at: &PinnedRevision,
         range: &pb::RangeRequest,
+        held: &Reservation,
     ) -> Result<Option<RangeResult>, Status> {
         let revision = if range.revision == 0 { at.revision.0 } else { range.revision };
         // A local read suffices: `read_txn` already did any read-index check for this revision.
         let request = pb::RangeRequest { revision, serializable: true, ..range.clone() };
-        match self.queue.call(at.permit, request).await {
+        let ticket = held.enter(|| cost::scan_work(&range.range_end)).await;
+        match self.queue.call_with_ticket(at.permit, Request::Range(request), ticket).await {
             Err(Error::Rejected(TxnError::Compacted)) if range.revision == 0 => Ok(None),
-            reply => Ok(Some(reply?.body)),
+            reply => Ok(Some(reply?.typed::<RangeResult>().body)),
         }
     }
 
@@ -147,6 +151,7 @@ impl Api {
         let range = pb::RangeRequest {
             key: compare.key.clone(),
             range_end: compare.range_end.clone(),
+            keys_only: !txn::reads_value(compare),
             ..Default::default()
         };
         let mut verdict = Verdict::default();
@@ -154,7 +159,7 @@ impl Api {
             let rows = pb::RangeResponse::decode(kvs).expect("encoded by a shard of this member");
             rows.kvs.iter().all(|kv| verdict.add(compare, &txn::version_of(kv)))
         };
-        match self.range_at(at, &range).await? {
+        match self.range_at(at, &range, held).await? {
             None => return Ok(None),
             Some(RangeResult::Whole(reply)) => _ = add(&reply.kvs),
             Some(RangeResult::Large(range)) => {

@@ -7,8 +7,9 @@ use cored_engine::request::{
     Error, LargeRange, ReadLimits, SLICE_BYTES, Slice, SliceOutput, SliceReply,
 };
 use cored_proto::etcdserverpb as pb;
-use cored_store::txn::{self, TxnError};
+use cored_store::txn::{self, RowOrder, TxnError};
 use cored_store::types::KeyRange;
+use cored_store::work::Meter;
 
 use crate::request_queue::RequestQueue;
 use crate::shares::memory::Reservation;
@@ -30,6 +31,8 @@ pub(crate) struct Reader {
     /// If set, the reader is only a cursor. It reserves memory for each slice, and reads as much as
     /// the client accepts.
     pub(super) window: Option<Window>,
+    /// If set, limits the bytes of rows that this and other readers read together.
+    pub(super) meter: Option<Rc<Meter>>,
     /// Whether slices need [`LARGE_ROW_RESERVATION_BYTES`].
     allows_large_rows: bool,
     began: Instant,
@@ -49,6 +52,7 @@ impl Reader {
             range,
             held,
             window: None,
+            meter: None,
             allows_large_rows: false,
             began: Instant::now(),
         }
@@ -60,7 +64,7 @@ impl Reader {
 
     /// Reads the next slice and advances `rest`, which becomes `None` at the end of the range. A
     /// slice can be empty even if more rows follow. Fails with [`Status::TIMEOUT`] after
-    /// [`RECEIVE_TIMEOUT`].
+    /// [`RECEIVE_TIMEOUT`], and with [`Status::RESPONSE_TOO_LARGE`] once the meter is exhausted.
     pub(crate) async fn slice(
         &mut self,
         rest: &mut Option<KeyRange>,
@@ -85,6 +89,8 @@ impl Reader {
             bytes_max = bytes_max.min(account.chunk_bytes(window.bytes()));
         }
         let end = keys.end.clone();
+        let is_length = output == SliceOutput::Length;
+        let is_sorted = matches!(output, SliceOutput::Sorted(_));
         let slice = Slice {
             rows_max,
             bytes_max,
@@ -103,6 +109,20 @@ impl Reader {
             self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await;
             self.allows_large_rows = true;
             return Ok(SliceReply::default());
+        }
+        if let Some(meter) = &self.meter {
+            // Rows in key order are charged when they are measured, which reads no values. A sort
+            // is charged in each of its passes.
+            let bytes = if is_length {
+                sliced.bytes as usize
+            } else if is_sorted && RowOrder::of(self.request()).needs_values() {
+                sliced.cost_bytes
+            } else {
+                sliced.sorted.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
+            };
+            if !meter.bytes(bytes) {
+                return Err(Status::RESPONSE_TOO_LARGE);
+            }
         }
         let next = sliced.next.take().filter(|next| end.as_ref().is_none_or(|end| next < end));
         *rest = next.map(|start| KeyRange { start, end });

@@ -13,16 +13,24 @@
 //!
 //! Any other operation sees an intermediate state within R that cannot be read later, so the engine
 //! still returns its rows.
+//!
+//! The engine charges the [deferred](txn::deferred) ranges to the transaction's limit of work, and so
+//! rejects a transaction that would read too much before it has any effect. It cannot foresee
+//! everything: a large sort takes several passes, and a value may turn out to be corrupt. If the rows
+//! fail after the write, the error says that the write [was applied](after_write).
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::order::Pin;
 use cored_engine::request::{LargeRange, Reply, Request};
 use cored_proto::etcdserverpb as pb;
+use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_store::auth::Permit;
-use cored_store::txn::{WriteSet, has_written};
+use cored_store::txn::{self, WriteSet, has_written};
 use cored_store::types::{KeyRange, Revision};
+use cored_store::work::{BYTES_PER_KEY, Meter};
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 
@@ -32,8 +40,11 @@ use crate::ranges::lazy_response::{
     PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
 };
 use crate::shares::memory::Reservation;
-use crate::status::{PIN_REVOKED, Status};
+use crate::status::{Code, PIN_REVOKED, Status};
 use crate::{Api, encode};
+
+/// Limit on the bytes of rows that are read for one write. Small in tests.
+const READ_BYTES_MAX: usize = if cfg!(test) { 128 << 20 } else { MESSAGE_BYTES_MAX };
 
 /// Adds the deferred rows to a write's response.
 struct ResponseBuilder<'a> {
@@ -43,6 +54,8 @@ struct ResponseBuilder<'a> {
     after: Pin,
     /// Keys written by the operations processed so far.
     written: WriteSet,
+    /// Enforces [`READ_BYTES_MAX`].
+    meter: Rc<Meter>,
     held: Reservation,
 }
 
@@ -61,10 +74,13 @@ impl Api {
         let (reply, held) = self.queue.call_with_reservation(permit, delete, held).await?;
         let Reply { revision, body: mut response } = reply.typed::<pb::DeleteRangeResponse>();
         response.header = Some(self.queue.header(revision.0));
-        let mut completion =
-            ResponseBuilder::new(self, response.header, response.deleted > 0, held)?;
-        let parts = completion.with_previous(encode(&response), PREV_KVS, &keys).await?;
-        parts.respond(&self.queue, completion.held).await
+        let has_written = response.deleted > 0;
+        let respond = async {
+            let mut builder = ResponseBuilder::new(self, revision, has_written, held)?;
+            let parts = builder.with_previous(encode(&response), PREV_KVS, &keys).await?;
+            parts.respond(&self.queue, builder.held).await
+        };
+        respond.await.map_err(|status| after_write(status, revision, has_written))
     }
 
     /// Runs an already validated transaction.
@@ -83,11 +99,15 @@ impl Api {
             });
         }
         let (response, held) = self.call_txn(who, permit, Request::Txn(sent.clone()), held).await?;
-        let mut completion =
-            ResponseBuilder::new(self, response.header, has_written(&response), held)?;
-        completion.written = WriteSet::for_txn(&txn);
-        let parts = completion.txn(&txn, &sent, response).await?;
-        parts.respond(&self.queue, completion.held).await
+        let revision = Revision(response.header.map_or(0, |header| header.revision));
+        let has_written = has_written(&response);
+        let respond = async {
+            let mut builder = ResponseBuilder::new(self, revision, has_written, held)?;
+            builder.written = WriteSet::for_txn(&txn);
+            let parts = builder.txn(&txn, &sent, response).await?;
+            parts.respond(&self.queue, builder.held).await
+        };
+        respond.await.map_err(|status| after_write(status, revision, has_written))
     }
 
     /// Keeps the current revision and all later ones readable.
@@ -99,6 +119,29 @@ impl Api {
             }
         }
     }
+}
+
+/// The error for a request that was executed at `revision`, and whose rows have failed with `status`.
+///
+/// Most errors tell a client that nothing has changed, so it would repeat or forget a write that was
+/// applied. Clients treat `Unknown` as an unknown outcome, and do not retry it. The message does not
+/// quote `status`, because they also recognize errors by their text.
+fn after_write(status: Status, revision: Revision, has_written: bool) -> Status {
+    if !has_written {
+        return status;
+    }
+    let why = if status == Status::RESPONSE_TOO_LARGE {
+        "more than 2 GiB would have to be read"
+    } else if status == PIN_REVOKED {
+        "their history had to be freed"
+    } else {
+        "this member cannot read them"
+    };
+    let message = format!(
+        "cored: the write was applied at revision {}, but its rows cannot be returned: {why}",
+        revision.0
+    );
+    Status { code: Code::Unknown, message: message.into() }
 }
 
 /// Rewrites a branch's operations so that they do not return rows that can be read from the history
@@ -121,11 +164,16 @@ fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> boo
     {
         let keys = keys_of(operation);
         match operation {
-            Op::RequestRange(range) if range.revision > 0 => {
-                range.count_only |= pin(Revision(range.revision));
-            }
+            Op::RequestRange(range) if range.count_only => {}
             Op::RequestRange(range) => {
-                range.count_only |= !is_written_later || !written.overlaps(&keys);
+                let is_in_history = if range.revision > 0 {
+                    pin(Revision(range.revision))
+                } else {
+                    !is_written_later || !written.overlaps(&keys)
+                };
+                if is_in_history {
+                    *range = txn::deferred(range);
+                }
             }
             Op::RequestPut(put) => {
                 put.prev_kv = false;
@@ -169,18 +217,19 @@ fn keys_of(operation: &Op) -> KeyRange {
 }
 
 impl ResponseBuilder<'_> {
-    /// `header` is the write's response header. The history must have been pinned before the write.
+    /// `after` is the revision of the write's response. The history must have been pinned before the
+    /// write.
     fn new(
         api: &Api,
-        header: Option<pb::ResponseHeader>,
+        after: Revision,
         has_written: bool,
         held: Reservation,
     ) -> Result<ResponseBuilder<'_>, Status> {
-        let after = Revision(header.map_or(0, |header| header.revision));
         let before = if has_written { after.prev() } else { after };
         let before = Self::pin(api, before)?;
         let after = Self::pin(api, after)?;
-        Ok(ResponseBuilder { api, before, after, written: WriteSet::default(), held })
+        let meter = Rc::new(Meter::new(READ_BYTES_MAX / BYTES_PER_KEY));
+        Ok(ResponseBuilder { api, before, after, written: WriteSet::default(), meter, held })
     }
 
     fn pin(api: &Api, at: Revision) -> Result<Pin, Status> {
@@ -262,7 +311,7 @@ impl ResponseBuilder<'_> {
         };
         let rows =
             LargeRange { request: Arc::new(request.clone()), pin, count: Some(counted.count) };
-        Parts::range(&self.api.queue, counted.header, rows, &mut self.held).await
+        Parts::range(&self.api.queue, counted.header, rows, Some(&self.meter), &mut self.held).await
     }
 
     /// Returns `head` followed by the previous versions of `keys`, encoded with field key
@@ -281,7 +330,9 @@ impl ResponseBuilder<'_> {
                 ..Default::default()
             });
             let rows = LargeRange { request, pin: Arc::clone(&self.before), count: None };
-            parts.add_rows(&self.api.queue, rows_key, rows, &mut self.held).await?;
+            parts
+                .add_rows(&self.api.queue, rows_key, rows, Some(&self.meter), &mut self.held)
+                .await?;
         }
         Ok(parts)
     }

@@ -182,6 +182,30 @@ fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
 }
 
 #[test]
+fn the_ranges_of_a_read_only_transaction_wait_for_the_window() {
+    let shares = Shares::new(MemberShares::new(
+        Pools { responses: 64 << 20, requests: 0, local: 0, connections: 0 },
+        1,
+    ));
+    for owner in [1, 2] {
+        shares.member.contention.report(owner, false, 0);
+    }
+    let memory = memory::Memory::new(shares, Duration::MAX);
+    let caller = Caller { memory: memory.account(None), ..Caller::default() };
+    let share = Rc::clone(caller.memory.share().expect("it is limited"));
+    let whole_window = futures_lite::future::block_on(share.enter(false, || usize::MAX));
+    let get = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
+    let success = vec![pb::RequestOp { request: Some(Op::RequestRange(get)) }];
+    let txn = pb::TxnRequest { success, ..Default::default() }.encode_to_vec();
+    let mut world = World::new();
+    let call = world.start_as(caller, "etcdserverpb.KV/Txn", txn.into());
+    assert!(world.outcome(&call).is_none());
+    drop(whole_window);
+    world.run();
+    assert!(matches!(world.outcome(&call), Some(Ok(_))));
+}
+
+#[test]
 fn an_idle_owner_does_not_shorten_the_turns_of_another() {
     let shares = shares();
     let (ann, bob) = (from(&shares, 1), from(&shares, 2));

@@ -39,6 +39,8 @@ pub struct Model {
     pub(super) allowance: txn::Allowance,
     /// If set, all requests fail with this error.
     pub rejects: Option<Error>,
+    /// If set, all slices fail with this error.
+    pub rejects_slices: Option<Error>,
     /// Whether the status reports a leader.
     pub serves: bool,
     /// While set, no requests are processed.
@@ -61,7 +63,8 @@ impl Model {
     pub(super) fn new() -> Model {
         let mut state = GatheredState {
             current: Revision::FIRST,
-            limits: Limits::SMALL,
+            // The model evaluates each transaction in one turn, whose work must exceed a response.
+            limits: Limits { turn_work_keys: 20_000, ..Limits::SMALL },
             ..GatheredState::default()
         };
         state.past.insert(Revision::FIRST, BTreeMap::new());
@@ -77,6 +80,7 @@ impl Model {
             requests: Vec::new(),
             allowance: txn::Allowance::NONE,
             rejects: None,
+            rejects_slices: None,
             serves: true,
             is_paused: false,
             sent_bytes: 0,
@@ -111,7 +115,10 @@ impl Model {
                 txn::check_revision(&self.state, range.revision)?;
                 self.range(range)
             }
-            Request::Slice(slice) => ReplyBody::Slice(self.shard_at(slice.at).slice(&slice)),
+            Request::Slice(slice) => match self.rejects_slices {
+                Some(error) => return Err(error),
+                None => ReplyBody::Slice(self.shard_at(slice.at).slice(&slice)),
+            },
             Request::Put(put) => match self.one(Op::RequestPut(put))? {
                 Some(OpResponse::ResponsePut(response)) => {
                     ReplyBody::Put(pb::PutResponse { header: None, ..response })

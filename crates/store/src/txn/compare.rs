@@ -229,7 +229,7 @@ pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) ->
 }
 
 /// Whether a compare needs the values of its rows, and not only their metadata.
-pub(super) fn reads_value(compare: &pb::Compare) -> bool {
+pub fn reads_value(compare: &pb::Compare) -> bool {
     compare.target == CompareTarget::Value as i32
 }
 

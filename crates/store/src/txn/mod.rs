@@ -35,12 +35,14 @@ mod validation;
 mod write_set;
 
 pub use allowance::Allowance;
-pub use compare::{Verdict, Verdicts};
+pub use compare::{Verdict, Verdicts, reads_value};
 pub use duplicates::has_duplicates;
 pub use execution::{TxnOutcome, execute, fill_headers, has_written};
 pub use footprint::{Footprint, leases_of, sole_key};
 pub use growth::Growth;
-pub use range_request::{is_filtered, is_sorted, is_sorted_or_filtered, passes_filters, read_max};
+pub use range_request::{
+    deferred, is_filtered, is_sorted, is_sorted_or_filtered, passes_filters, read_max,
+};
 pub use select::{RowOrder, Selection, row_bytes, sort_and_limit, version_of, visible_row};
 pub use validation::{check, check_put, check_revision};
 pub use write_set::WriteSet;

@@ -3,7 +3,13 @@
 use cored_proto::etcdserverpb as pb;
 use pb::range_request::{SortOrder, SortTarget};
 
+use crate::mvcc::VersionRef;
 use crate::types::{KeyRange, Revision};
+use crate::work::Meter;
+
+/// The `min_create_revision` that marks a [deferred] range. A count ignores its filters, so a leader
+/// of release 0.7 serves such a range too. A client that sets it is only charged more.
+const DEFERRED: i64 = i64::MIN;
 
 pub(super) fn keys_of(request: &pb::RangeRequest) -> KeyRange {
     KeyRange::from_request(&request.key, &request.range_end)
@@ -46,6 +52,44 @@ pub fn read_max(request: &pb::RangeRequest) -> usize {
         // Read one row beyond the limit, to determine the response's `more` flag.
         Some(limit) if !is_sorted_or_filtered(request) => limit.saturating_add(1),
         _ => usize::MAX,
+    }
+}
+
+/// What to send to the engine instead of `request`, if its rows are read from the history after the
+/// write. The engine only counts the keys, but charges the transaction for the rows that will be
+/// read. A transaction that reads too much is thus rejected before it has any effect.
+pub fn deferred(request: &pb::RangeRequest) -> pb::RangeRequest {
+    pb::RangeRequest {
+        key: request.key.clone(),
+        range_end: request.range_end.clone(),
+        revision: request.revision,
+        limit: if is_sorted_or_filtered(request) { 0 } else { request.limit },
+        keys_only: request.keys_only && request.sort_target() != SortTarget::Value,
+        count_only: true,
+        min_create_revision: DEFERRED,
+        ..Default::default()
+    }
+}
+
+/// How many rows a [deferred] range is charged for at most. 0 for any other range.
+pub(super) fn deferred_rows(request: &pb::RangeRequest) -> usize {
+    if request.count_only && request.min_create_revision == DEFERRED {
+        limit_of(request).unwrap_or(usize::MAX)
+    } else {
+        0
+    }
+}
+
+/// Charges a row that a scan of `keys` has found for a [deferred] range. The scan itself charges the
+/// values of a range, but not that of a single key.
+pub(super) fn charge_deferred(
+    request: &pb::RangeRequest,
+    keys: &KeyRange,
+    row: &VersionRef<'_>,
+    meter: &Meter,
+) {
+    if keys.as_single().is_some() && !request.keys_only {
+        meter.bytes(row.value.len());
     }
 }
 

@@ -30,7 +30,7 @@ use pb::request_op::Request;
 use super::compare::Compares;
 use super::footprint::within;
 use super::gathered_state::{GatheredState, OwnedRow};
-use super::range_request::{keys_of, revision_of};
+use super::range_request::{charge_deferred, deferred_rows, keys_of, revision_of};
 use super::{Footprint, Growth, Plan, Selection, State as _, TxnError, Verdict, WriteSet};
 use crate::limits::Limits;
 use crate::mvcc::{Store, VERSION_BYTES, Value, VersionRef};
@@ -124,6 +124,8 @@ struct OperationRead {
     /// The number of keys in the range that no earlier operation writes. Only range operations
     /// count them.
     count: i64,
+    /// How many more rows a [deferred](super::deferred) range is charged for.
+    deferred_rows: usize,
     rows: Vec<(Bytes, OwnedRow)>,
     bytes: usize,
 }
@@ -316,6 +318,8 @@ impl TxnReads {
             if let Some(rest) = rest {
                 visit.uncounted.push_back(rest);
             }
+        } else if read.request.count_only {
+            read.charge(store, &mut visit.unread, meter);
         } else {
             let other_bytes = self.bytes - read.bytes;
             let other_rows = self.rows - read.rows_in_totals();
@@ -369,7 +373,7 @@ impl TxnReads {
         if !read.is_write {
             visit.uncounted.clone_from(&ranges);
         }
-        if !read.request.count_only {
+        if !read.request.count_only || read.deferred_rows > 0 {
             visit.unread = ranges;
         }
     }
@@ -476,6 +480,7 @@ impl OperationRead {
             is_write: !matches!(operation, Request::RequestRange(_)),
             is_listed: is_delete && request.keys_only && !request.range_end.is_empty(),
             listed: if is_delete { Some(Vec::new()) } else { None },
+            deferred_rows: deferred_rows(&request),
             request,
             count: 0,
             rows: Vec::new(),
@@ -492,6 +497,22 @@ impl OperationRead {
 
     fn rows_in_totals(&self) -> usize {
         if self.is_in_totals() { self.rows.len() } else { 0 }
+    }
+
+    /// Charges the deferred rows in the first of `ranges` until the turn is over, and leaves the other
+    /// keys in `ranges`. It needs no values.
+    fn charge(&mut self, store: &Store, ranges: &mut VecDeque<KeyRange>, meter: &Meter) {
+        let Some(range) = ranges.pop_front() else { return };
+        let rest = store.scan_metered(&range, revision_of(&self.request), meter, &mut |row| {
+            charge_deferred(&self.request, &range, &row, meter);
+            self.deferred_rows -= 1;
+            self.deferred_rows > 0
+        });
+        if self.deferred_rows == 0 {
+            ranges.clear();
+        } else if let Some(rest) = rest {
+            ranges.push_front(rest);
+        }
     }
 
     /// Adds rows from `ranges` until the turn is over, and leaves the unread keys in `ranges`. If

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use super::range_request::{is_sorted, keys_of, limit_of, revision_of};
+use super::range_request::{
+    charge_deferred, deferred_rows, is_sorted, keys_of, limit_of, revision_of,
+};
 use super::select::{Selection, row_bytes, sort_work};
 use super::{
     Allowance, KEPT_BYTES_MAX, Plan, RESPONSE_BYTES_MAX, ROW_BYTES, State, TxnError, WriteSet,
@@ -190,6 +192,14 @@ impl<S: State> DryRun<'_, S> {
                 self.size.add_and_read(state, row);
             }
         }
+        let mut rows_left = deferred_rows(request);
+        if rows_left > 0 {
+            state.scan(&keys, at, meter, &mut |row| {
+                charge_deferred(request, &keys, &row, meter);
+                rows_left -= 1;
+                rows_left > 0
+            });
+        }
         self.size.bytes += self.puts.bytes_in(request, &keys, meter);
     }
 
@@ -267,8 +277,15 @@ impl Puts {
         let rows = self.value_bytes.range::<[u8], _>(keys.bounds());
         let count = rows.clone().count();
         meter.keys(count);
-        // A read at an old revision does not see these rows, and a count returns none.
-        if request.revision > 0 || request.count_only {
+        // A read at an old revision does not see these rows.
+        if request.revision > 0 {
+            return 0;
+        }
+        if request.count_only {
+            if !request.keys_only {
+                let deferred = rows.take(deferred_rows(request));
+                meter.bytes(deferred.map(|(_, value_bytes)| value_bytes).sum());
+            }
             return 0;
         }
         if is_sorted(request) {

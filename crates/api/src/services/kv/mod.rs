@@ -221,12 +221,11 @@ impl Api {
         let mut held = call.memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
         // It also limits the rows that cannot be deferred.
         held.allowance = allowance;
-        let deferred = match request {
+        match request {
             Request::Txn(txn) => self.txn_deferred(&call.who, txn, held).await,
             Request::DeleteRange(it) => self.delete_range_deferred(&call.who, it, held).await,
             _ => Err(status),
-        };
-        deferred.map_err(after_write)
+        }
     }
 
     /// Encodes a reply that has all of its rows.
@@ -438,11 +437,6 @@ pub(crate) fn decode_kv(method: Method, message: &Bytes) -> Result<Request, Stat
         Method::Txn => decode(message).map(Request::Txn),
         other => Err(Status::unimplemented(other.name())),
     }
-}
-
-/// Deferred rows are read after their write, so a corrupt one must not suggest that nothing changed.
-fn after_write(status: Status) -> Status {
-    if status == Status::CORRUPT { Status::TIMEOUT } else { status }
 }
 
 /// A `RangeStreamResponse` of `chunk`, or its start if `rest_bytes` follow.

@@ -296,6 +296,89 @@ fn only_rows_between_two_writes_must_fit_in_memory() {
     assert_eq!((response.succeeded, response.responses.len()), (true, 17));
 }
 
+/// A transaction that puts the key `written`, and then reads `range` this many times.
+fn put_and_read(range: &pb::RangeRequest, count: usize) -> pb::TxnRequest {
+    let put = pb::PutRequest { key: "written".into(), ..Default::default() };
+    let mut txn = txn_of(pb::request_op::Request::RequestPut(put));
+    let request = Some(pb::request_op::Request::RequestRange(range.clone()));
+    txn.success.extend(vec![pb::RequestOp { request }; count]);
+    txn
+}
+
+fn world_with_large_values() -> World {
+    let mut world = World::with(crate::Settings { max_txn_ops: 10_000, ..settings() });
+    for key in ["a", "b"] {
+        put(&mut world, key, &key.repeat(1 << 20));
+    }
+    world
+}
+
+#[test]
+fn a_write_whose_deferred_rows_are_too_much_work_has_no_effect() {
+    let mut world = world_with_large_values();
+    let single = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    let sorted = pb::RangeRequest { limit: 1, sort_target: SortTarget::Value as i32, ..all() };
+    for range in [single, sorted, all()] {
+        let txn = put_and_read(&range, 8000);
+        let response = world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn);
+        assert_eq!(response.err(), Some(Status::TOO_MANY_OPS), "{range:?}");
+        assert_eq!(world.model.keys(), ["a", "b"]);
+    }
+}
+
+fn assert_applied(status: &Status, revision: i64) {
+    let applied = format!("cored: the write was applied at revision {revision}, ");
+    assert!(status.code == Code::Unknown && status.message.starts_with(&applied), "{status:?}");
+}
+
+/// The model's scans do not charge for values, like those of a leader of release 0.7.
+#[test]
+fn the_rows_that_are_read_after_a_write_are_limited() {
+    let by_value = pb::RangeRequest { limit: 1, sort_target: SortTarget::Value as i32, ..all() };
+    for range in [all(), by_value] {
+        let mut world = world_with_large_values();
+        let txn = put_and_read(&range, 1000);
+        let status = world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn).expect_err("fails");
+        assert_applied(&status, world.model.revision());
+        let slices = world.model.requests.iter().filter(|sent| matches!(sent, Request::Slice(_)));
+        assert!(slices.count() < 300);
+    }
+}
+
+#[test]
+fn an_error_after_a_write_says_that_it_was_applied() {
+    use cored_store::txn::TxnError;
+    let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: true };
+    for error in
+        [TxnError::Compacted.into(), Error::TooManyRequests, Error::NoLeader, Error::Corrupt]
+    {
+        let mut world = World::new();
+        for n in 0..17 {
+            put(&mut world, &format!("k{n}"), &"v".repeat(1 << 20));
+        }
+        world.model.rejects_slices = Some(error);
+        let txn = put_and_read(&all(), 1);
+        let failed = world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn);
+        assert_applied(&failed.expect_err("no rows"), 19);
+        let failed = world.call::<pb::DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", &delete);
+        assert_applied(&failed.expect_err("no rows"), 20);
+        assert_eq!(world.model.revision(), 20, "nothing was retried");
+    }
+}
+
+#[test]
+fn a_read_only_transaction_reads_only_the_values_that_it_compares() {
+    let mut world = World::new();
+    for target in [pb::compare::CompareTarget::Mod, pb::compare::CompareTarget::Value] {
+        let pb::RangeRequest { key, range_end, .. } = all();
+        let compare = vec![pb::Compare { key, range_end, target: target as i32, ..<_>::default() }];
+        let txn = pb::TxnRequest { compare, ..Default::default() };
+        world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn).expect("compares");
+        let Some(Request::Range(range)) = world.model.requests.pop() else { panic!("a range") };
+        assert_eq!(range.keys_only, target == pb::compare::CompareTarget::Mod);
+    }
+}
+
 /// A read-only transaction's compares are evaluated outside the engine. The reference is the same
 /// transaction nested in another, which the engine evaluates.
 #[test]

@@ -126,3 +126,37 @@ fn repeated_reads_of_the_same_keys_are_limited() {
         assert_eq!(node.put(0, "a", ""), written.0 + 1, "no revision was taken");
     }
 }
+
+#[test]
+fn deferred_rows_are_charged_before_the_write() {
+    let deferred = |range: &pb::RangeRequest| {
+        let request = Some(Op::RequestRange(cored_store::txn::deferred(range)));
+        pb::RequestOp { request }
+    };
+    let single = |key: &'static str| pb::RangeRequest { key: key.into(), ..Default::default() };
+    let first = pb::RangeRequest { limit: 1, ..everything() };
+    let sorted = pb::RangeRequest { sort_order: SortOrder::Descend as i32, ..first.clone() };
+    let value = "v".repeat(64 << 10).into();
+    let put = Op::RequestPut(pb::PutRequest { key: "z".into(), value, ..Default::default() });
+    for mut node in filled() {
+        // Each row has 64 KiB.
+        for (range, rows) in [
+            (single("a00"), 1),
+            (single("z"), 1),
+            (first.clone(), 1),
+            (sorted.clone(), 40),
+            (everything(), 40),
+        ] {
+            let txn = |count| {
+                let mut success = vec![pb::RequestOp { request: Some(put.clone()) }];
+                success.extend(vec![deferred(&range); count]);
+                Request::Txn(pb::TxnRequest { success, ..Default::default() })
+            };
+            let most = Limits::SMALL.txn_work_keys / (rows * 64);
+            let written = node.call(1, txn(most / 3)).expect("not too many").revision;
+            let rejected = node.call(1, txn(most + 1)).err();
+            assert_eq!(rejected, Some(TxnError::TooMuchWork.into()), "{range:?}");
+            assert_eq!(node.put(0, "b", ""), written.0 + 1, "no revision was taken");
+        }
+    }
+}
