@@ -30,7 +30,7 @@ use bytes::BytesMut;
 use cored_engine::codec;
 use cored_engine::lane::{CommittedEntry, Cut};
 use cored_engine::memory::{REQUESTS_BYTES_MAX, RESPONSES_BYTES_MAX};
-use cored_engine::request::Error;
+use cored_engine::request::{Error, Reply, ReplyBody};
 use cored_engine::{PeerMessage, RemoteOrigin};
 use cored_net::runtime::Stream;
 use cored_net::tcp;
@@ -50,7 +50,7 @@ const FRAME_BYTES: usize = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - FRAME_BYTES;
 
 /// A larger response is replaced by an error. Only lists of leases or of a lease's keys can exceed
-/// this.
+/// this, and the previous value of a put if `--max-request-bytes` allows such values.
 pub(super) const RESPONSE_BYTES_MAX: usize = STUCK_BYTES_MAX / 3;
 
 /// With this much unsent, the peer is considered slow and is sent no more log entries. A small member
@@ -451,11 +451,17 @@ fn encode(out: &mut Vec<u8>, message: &PeerMessage, version: Release) -> bool {
     let from = out.len();
     codec::encode(out, message, version);
     let bytes = out.len() - from;
-    if let PeerMessage::Reply { requester, .. } = message
+    if let PeerMessage::Reply { requester, reply, .. } = message
         && bytes > RESPONSE_BYTES_MAX
     {
         out.truncate(from);
-        let reply = Err(TxnError::ResponseTooLarge.into());
+        // A rejection would tell the client of an applied write that nothing has changed.
+        let reply = match reply {
+            Ok(Reply { body: ReplyBody::Leases(_) | ReplyBody::TimeToLive(_), .. }) => {
+                Err(TxnError::ResponseTooLarge.into())
+            }
+            _ => Err(Error::Timeout),
+        };
         codec::encode(
             out,
             &PeerMessage::Reply { requester: *requester, reply, others: 0 },

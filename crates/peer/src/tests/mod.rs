@@ -662,6 +662,24 @@ fn an_oversized_response_becomes_an_error() {
 }
 
 #[test]
+fn an_oversized_response_to_a_write_does_not_reject_it() {
+    run(async {
+        let (mut one, mut two) = pair(1).await;
+        let PeerMessage::Reply { requester, .. } = responded(1, 0) else { unreachable!() };
+        let mut put = pb::PutResponse::default();
+        put.prev_kv.get_or_insert_default().value = vec![7; RESPONSE_BYTES_MAX].into();
+        let reply = Ok(Reply { revision: Revision(2), body: ReplyBody::Put(put) });
+        one.send(0, 2, [PeerMessage::Reply { requester, reply, others: 0 }]);
+        until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 1).await;
+        let reply = Err(Error::Timeout);
+        assert_eq!(
+            two.messages(0),
+            formatted(1, [PeerMessage::Reply { requester, reply, others: 0 }])
+        );
+    });
+}
+
+#[test]
 fn idle_connections_do_not_lock_out_a_member() {
     run(async {
         let ((listener_1, url_1), (_two, url_2)) = (listener(), listener());
