@@ -10,7 +10,7 @@
 
 use bytes::{BufMut, BytesMut};
 use cored_proto::etcdserverpb as pb;
-use cored_store::mvcc::{Excerpt, VersionId, VersionRef};
+use cored_store::mvcc::{VersionId, VersionRef};
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, RowOrder};
 use cored_store::types::{KeyRange, Revision};
@@ -295,7 +295,7 @@ impl Shard {
                         let part = wanted.start..row_bytes.min(wanted.start + room);
                         reply.unfinished = part.end..row_bytes;
                         reply.kvs.reserve(part.len());
-                        Excerpt::new(&self.store, part, &mut reply.kvs).put_field(KVS_TAG, version);
+                        self.store.excerpt(part, &mut reply.kvs).put_field(KVS_TAG, version);
                         if !reply.unfinished.is_empty() {
                             reply.rows -= 1;
                             unfinished_key = Some(version.key.to_vec());

@@ -103,12 +103,14 @@ pub struct Excerpt<'a> {
     out: &'a mut BytesMut,
 }
 
-impl<'a> Excerpt<'a> {
+impl Store {
     /// Starts a message whose bytes `wanted` are appended to `out`.
-    pub fn new(store: &'a Store, wanted: Range<usize>, out: &'a mut BytesMut) -> Excerpt<'a> {
-        Excerpt { store, wanted, len_bytes: 0, out }
+    pub fn excerpt<'a>(&'a self, wanted: Range<usize>, out: &'a mut BytesMut) -> Excerpt<'a> {
+        Excerpt { store: self, wanted, len_bytes: 0, out }
     }
+}
 
+impl Excerpt<'_> {
     pub(crate) fn put_slice(&mut self, bytes: &[u8]) {
         let part = self.advance(bytes.len());
         self.out.extend_from_slice(&bytes[part]);

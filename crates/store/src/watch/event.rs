@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use crate::mvcc::{Excerpt, Store, Value, VersionId, VersionRef};
+use crate::mvcc::{Store, Value, VersionId, VersionRef};
 use crate::types::Revision;
 
 /// `WatchResponse.events`: field 11, length-delimited.
@@ -70,7 +70,7 @@ impl Event {
         let before_bytes = before.map_or(0, |before| field_len(before.kv_len()));
         let len_bytes = type_field.len() + field_len(version.kv_len()) + before_bytes;
         let mut body = BytesMut::with_capacity(wanted.len().min(field_len(len_bytes)));
-        let mut excerpt = Excerpt::new(store, wanted, &mut body);
+        let mut excerpt = store.excerpt(wanted, &mut body);
         excerpt.put_length(EVENTS_TAG, len_bytes);
         excerpt.put_slice(type_field);
         excerpt.put_field(KV_TAG, version);
