@@ -133,6 +133,7 @@ fn records_display_as_one_line_without_values_or_passwords() {
             r#"range move at 4+300: from "a" below "m" to lane 1"#,
             r#"member at 4+300: 7, name "m", URLs []"#,
             "cluster version at 4+300: 0.3, downgrade begun",
+            "quota at 4+300: -1 bytes",
             "no-op at 4+300",
             "epoch at 4+300: 4",
             "standby at 4+300: started",
