@@ -422,11 +422,6 @@ impl Engine {
         self.core.lane(lane).group.step_down();
     }
 
-    /// The size of this core's in-memory log entries.
-    pub fn entry_bytes(&self) -> u64 {
-        self.core.lanes.iter().map(|state| state.group.bytes() as u64).sum()
-    }
-
     /// The control state in effect on this core.
     pub fn control(&self) -> &ControlState {
         &self.core.control

@@ -80,6 +80,11 @@ impl Engine {
         }
     }
 
+    /// The size of this core's in-memory log entries.
+    pub fn entry_bytes(&self) -> u64 {
+        self.core.lanes.iter().map(|state| state.group.bytes() as u64).sum()
+    }
+
     fn raft_tick(&mut self, fx: &mut Effects) {
         self.core.order.lanes().set_entry_bytes(self.core.id, self.entry_bytes());
         let core = &mut self.core;

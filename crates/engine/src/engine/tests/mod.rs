@@ -25,6 +25,7 @@ mod large_ranges;
 mod large_revisions;
 mod leases;
 mod members;
+mod pacing;
 mod pages;
 mod roles;
 mod tenants;
