@@ -263,7 +263,8 @@ fn recover_names_the_best_survivor_and_asks_before_it_acts() {
     let mut cluster = Cluster::start_many(5, |_| Vec::new());
     let ports = cluster.ports();
     assert!(ctl::run(&ports, &["recover"]).expect("it runs").contains("nothing to recover"));
-    cluster.members[0].process.kill();
+    cluster.members[0].process.signal(libc::SIGTERM);
+    cluster.members[0].process.end();
     cluster.leader(&[1, 2, 3, 4]);
     let revision =
         Http::connect(ports[1]).put("only", "at m1").expect("a response").expect("written");
@@ -277,6 +278,20 @@ fn recover_names_the_best_survivor_and_asks_before_it_acts() {
         "{text}"
     );
     ctl::wait_for_report(&ports[1..2], &["Only 1 of 5 members", "coredctl recover"]);
+
+    // A survivor that has restarted without a leader reports its history too.
+    cluster.restart(0);
+    wait_until("both survivors are compared", || {
+        let text = ctl::run(&ports[..2], &["recover"]).unwrap_or_default();
+        assert!(!text.contains("The best survivor is m0"), "{text}");
+        text.contains("m0 has no leader, and revision") && text.contains("The best survivor is m1")
+    });
+    let backup = cluster.members[1].place.data().with_extension("backup");
+    let backup = backup.to_str().expect("UTF-8");
+    ctl::run(&ports[..2], &["snapshot", "save", backup]).expect("saved from m1");
+    let status = ctl::run(&ports, &["snapshot", "status", backup, "-w", "json"]).expect("valid");
+    assert!(status.contains(&format!("\"revision\":{revision},")), "{status}");
+    cluster.members[0].process.kill();
 
     let [behind, best] = [0, 1].map(|at| cluster.members[at].place.data().display().to_string());
     let recover = |more: &[&str]| {

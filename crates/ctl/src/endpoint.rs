@@ -59,7 +59,7 @@ impl Endpoint {
                                 status.cored_cluster_version.clear();
                                 status.cored_storage_version.clear();
                                 status.cored_incarnation = 0;
-                                status.cored_log_entries = 0;
+                                status.cored_history_end = None;
                             }
                             found.push((endpoint, status));
                         }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cored_disk::survivor::Survivor;
-use cored_proto::etcdserverpb::{Member, StatusRequest, StatusResponse};
+use cored_proto::etcdserverpb::{HistoryEnd, Member, StatusRequest, StatusResponse};
+use cored_store::types::{Position, Revision};
 
 use crate::client::{Client, Endpoint};
 use crate::failure::{Code, Failure};
@@ -66,8 +67,8 @@ impl Recover {
         for path in &self.directories {
             let survivor = self.open(path)?;
             let name = &survivor.identity().name;
-            let revision = survivor.history_end().1.revision;
-            out.line(format_args!("{name} has revision {revision} in {}", path.display()))?;
+            let end = describe_end(survivor.history_end());
+            out.line(format_args!("{name} has {end} in {}", path.display()))?;
             survivors.push((path, survivor));
         }
         if survivors
@@ -78,15 +79,18 @@ impl Recover {
         }
         // One that an earlier run has chosen stays chosen.
         let rank = |(_, it): &(_, Survivor)| (it.members.members.len() == 1, it.history_end());
-        let latest = survivors.iter().map(|(_, it)| it.history_end().1.revision).max();
+        let ends: Vec<_> = survivors.iter().map(|(_, it)| it.history_end()).collect();
         let (path, best) = survivors.into_iter().max_by_key(rank).expect("there is a directory");
         let id = best.identity().member;
         let name = best.identity().name.clone();
         let others: Vec<_> =
             best.known_members().members.into_iter().filter(|it| it.id != id).collect();
-        if others.is_empty() && latest > Some(best.history_end().1.revision) {
+        // A forced start has raised its epoch, which then no longer shows that it has more.
+        let end = best.history_end();
+        let has_more = |other: &(u64, Position)| *other > end || other.1.revision > end.1.revision;
+        if others.is_empty() && ends.iter().any(has_more) {
             return Err(Failure::Rejected(format!(
-                "{name} is a cluster of its own already, but another directory has a higher revision. Pass only the one to keep"
+                "{name} is a cluster of its own already, but another directory has a later epoch or a higher revision. Pass only the one to keep"
             )));
         }
         if !others.is_empty() {
@@ -191,26 +195,32 @@ async fn compare_running(context: &Context) -> Outcome {
         return Err(Failure::new(Code::BadConnection, text));
     }
     let mut survivors = Vec::new();
+    // The survivors that have not said how much they have. Any of them may be the best.
+    let mut unknown = Vec::new();
     let mut running = BTreeSet::new();
     for result in &seen {
-        let status = async { client.only(&result.url).call(&StatusRequest {}).await.ok() };
-        let Some(status) = (if result.has_no_quorum() { status.await } else { None }) else {
+        if !result.has_no_quorum() {
             out.line(result)?;
+            continue;
+        }
+        let Ok(status) = client.only(&result.url).call(&StatusRequest {}).await else {
+            out.line(result)?;
+            unknown.push(result.url.clone());
             continue;
         };
         let header = status.header.unwrap_or_default();
         if running.insert(header.member_id) {
             let member = members.iter().find(|it| it.id == header.member_id);
             let name = member.map_or_else(|| result.url.clone(), label);
-            let revision = header.revision;
-            let entries = log_entries(&status);
-            out.line(format_args!(
-                "{name} has no leader, revision {revision}, and {entries} log entries"
-            ))?;
-            survivors.push(Progress { entries, revision, epoch: header.raft_term, name });
+            if let Some(end) = history_end(&status) {
+                out.line(format_args!("{name} has no leader, and {}", describe_end(end)))?;
+                survivors.push((end, name));
+            } else {
+                unknown.push(name);
+            }
         }
     }
-    if survivors.is_empty() {
+    if running.is_empty() {
         let text = format!(
             "the survivors cannot be compared, because a login takes a majority. {OFFLINE}"
         );
@@ -222,56 +232,30 @@ async fn compare_running(context: &Context) -> Outcome {
     if 2 * running.intersection(&voters).count() > voters.len() {
         return out.line("A majority is running, but has no leader. Do not recover: run `coredctl report` to see who reaches whom.");
     }
-    let Some(Progress { revision, name: best, .. }) = most_advanced(&survivors) else {
-        return out
-            .line(format_args!("The longest logs may be those of a deposed leader. {OFFLINE}"));
-    };
+    if !unknown.is_empty() {
+        let text = format!(
+            "the survivors cannot be compared, because it is not known where the history of {} ends. A member reports that from release 0.8 on, once it has lost its leader. {OFFLINE}",
+            unknown.join(", ")
+        );
+        return Err(Failure::new(Code::BadConnection, text));
+    }
+    let ((_, position), best) = survivors.iter().max().expect("a survivor is running");
     out.line(format_args!(
         "The best survivor is {best}. {}\n\
          If the other members can come back, start them instead: that loses nothing. Otherwise:\n\
          1. Stop all members.\n\
          2. On the machine of {best}, run: coredctl recover DATA-DIR",
-        possible_loss(*revision)
+        possible_loss(position.revision.0)
     ))
 }
 
-/// What a running survivor reports about its data. It is ordered by the length of the logs.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Progress {
-    entries: u64,
-    revision: i64,
-    /// The latest one that it has applied.
-    epoch: u64,
-    name: String,
+/// The epoch and the position at which a running survivor's gap-free history ends, as
+/// [`Survivor::history_end`] has them for a stopped one. `None` if the member does not report them.
+fn history_end(status: &StatusResponse) -> Option<(u64, Position)> {
+    let HistoryEnd { epoch, revision, control_records } = status.cored_history_end?;
+    Some((epoch, Position { revision: Revision(revision), others: control_records }))
 }
 
-/// Returns the survivor with the longest logs, unless another is in a later epoch. The additional
-/// entries are then either void or not applied yet, and only the logs show which.
-fn most_advanced(survivors: &[Progress]) -> Option<&Progress> {
-    let longest = survivors.iter().max()?;
-    survivors.iter().all(|other| other.epoch <= longest.epoch).then_some(longest)
-}
-
-fn log_entries(status: &StatusResponse) -> u64 {
-    if status.cored_version.is_empty() {
-        return status.raft_index;
-    }
-    if status.cored_log_entries > 0 {
-        return status.cored_log_entries;
-    }
-    // 0.6 reports them in `raftIndex`, plus the revision.
-    status.raft_index.saturating_sub(status.header.unwrap_or_default().revision.cast_unsigned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_deposed_leader_with_long_logs_is_not_the_best_survivor() {
-        let at = |entries, revision, epoch| Progress { entries, revision, epoch, name: "m".into() };
-        assert_eq!(most_advanced(&[at(137, 11, 1), at(85, 16, 2)]), None);
-        assert_eq!(most_advanced(&[at(137, 11, 2), at(85, 16, 2)]), Some(&at(137, 11, 2)));
-        assert_eq!(most_advanced(&[at(80, 11, 1), at(85, 16, 2)]), Some(&at(85, 16, 2)));
-    }
+fn describe_end((epoch, position): (u64, Position)) -> String {
+    format!("revision {} of epoch {epoch}", position.revision)
 }

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use cored_client::snapshot::Format;
 use cored_config::{Config, EarlyExit, Url};
+use cored_follow::all;
 use cored_proto::backup::WITHOUT_QUORUM;
-use cored_proto::etcdserverpb::MemberListRequest;
+use cored_proto::etcdserverpb::{MemberListRequest, StatusRequest};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -134,7 +135,7 @@ async fn advise_survivor(client: &Client, failure: Failure) -> Failure {
 }
 
 /// Of several endpoints, returns a client of the first whose member is up to date. Without a quorum
-/// none is, but a backup is then needed most.
+/// none is, but a backup is then needed most, so this returns the one that has applied the most.
 async fn choose_member(client: Client, name: Name) -> Result<Client, Failure> {
     let endpoints = &client.settings().endpoints;
     if endpoints.len() == 1 {
@@ -159,8 +160,30 @@ async fn choose_member(client: Client, name: Name) -> Result<Client, Failure> {
         eprintln!(
             "Warning: no member confirms that it has a quorum, so the latest writes may be missing."
         );
+        if let Some(endpoint) = most_applied(&client).await {
+            return Ok(client.only(endpoint));
+        }
     }
     Ok(client)
+}
+
+/// The first endpoint with the latest epoch and revision. A backup has only what its member has
+/// applied, so unlike for `recover`, the rest of the member's history does not count.
+async fn most_applied(client: &Client) -> Option<&String> {
+    let settings = client.settings();
+    let applied = async |endpoint| {
+        let member = client.only(String::as_str(endpoint));
+        let status = tokio::time::timeout(settings.dial_timeout, member.call(&StatusRequest {}));
+        Some((status.await.ok()?.ok()?.header?, endpoint))
+    };
+    let mut found: Vec<_> =
+        all(settings.endpoints.iter().map(applied)).await.into_iter().flatten().collect();
+    // A command uses the cluster of its first endpoint that responds.
+    let cluster_id = found.first()?.0.cluster_id;
+    found.retain(|(header, _)| header.cluster_id == cluster_id);
+    let best =
+        found.into_iter().rev().max_by_key(|(header, _)| (header.raft_term, header.revision));
+    best.map(|(_, endpoint)| endpoint)
 }
 
 /// Creates a data directory from a backup.

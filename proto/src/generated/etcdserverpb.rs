@@ -808,9 +808,20 @@ pub struct StatusResponse {
     /// 0 while it is unknown.
     #[prost(uint64, tag = "1004")]
     pub cored_incarnation: u64,
-    /// The entries in the logs of all lanes. Unlike raftIndex, it includes those that are not committed.
-    #[prost(uint64, tag = "1007")]
-    pub cored_log_entries: u64,
+    /// What a forced start of this member would keep. Set only while it hears from no leader.
+    #[prost(message, optional, tag = "1008")]
+    pub cored_history_end: ::core::option::Option<HistoryEnd>,
+}
+/// The end of the gap-free history in a member's logs, committed or not. Members are compared by these fields, in
+/// this order. The one with the higher values has every acknowledged write that the other has.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryEnd {
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    #[prost(uint64, tag = "3")]
+    pub control_records: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DowngradeInfo {

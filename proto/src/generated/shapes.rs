@@ -308,6 +308,11 @@ static ETCDSERVERPB__HASHRESPONSE: Shape = Shape { name: "etcdserverpb.HashRespo
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
 Field { name: "hash", json_name: "hash", number: 2, repeated: false, oneof: None, kind: Kind::Uint32 },
 ] };
+static ETCDSERVERPB__HISTORYEND: Shape = Shape { name: "etcdserverpb.HistoryEnd", oneofs: &[], fields: &[
+Field { name: "epoch", json_name: "epoch", number: 1, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "revision", json_name: "revision", number: 2, repeated: false, oneof: None, kind: Kind::Int64 },
+Field { name: "controlRecords", json_name: "controlRecords", number: 3, repeated: false, oneof: None, kind: Kind::Uint64 },
+] };
 static ETCDSERVERPB__LEASECHECKPOINT: Shape = Shape { name: "etcdserverpb.LeaseCheckpoint", oneofs: &[], fields: &[
 Field { name: "ID", json_name: "ID", number: 1, repeated: false, oneof: None, kind: Kind::Int64 },
 Field { name: "remaining_TTL", json_name: "remainingTTL", number: 2, repeated: false, oneof: None, kind: Kind::Int64 },
@@ -497,7 +502,7 @@ Field { name: "coredVersion", json_name: "coredVersion", number: 1000, repeated:
 Field { name: "coredClusterVersion", json_name: "coredClusterVersion", number: 1001, repeated: false, oneof: None, kind: Kind::String },
 Field { name: "coredStorageVersion", json_name: "coredStorageVersion", number: 1002, repeated: false, oneof: None, kind: Kind::String },
 Field { name: "coredIncarnation", json_name: "coredIncarnation", number: 1004, repeated: false, oneof: None, kind: Kind::Uint64 },
-Field { name: "coredLogEntries", json_name: "coredLogEntries", number: 1007, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "coredHistoryEnd", json_name: "coredHistoryEnd", number: 1008, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__HISTORYEND) },
 ] };
 static ETCDSERVERPB__TXNREQUEST: Shape = Shape { name: "etcdserverpb.TxnRequest", oneofs: &[], fields: &[
 Field { name: "compare", json_name: "compare", number: 1, repeated: true, oneof: None, kind: Kind::Message(&ETCDSERVERPB__COMPARE) },
@@ -677,6 +682,7 @@ pub(super) static SHAPES: &[&Shape] = &[&AUTHPB__PERMISSION,
 &ETCDSERVERPB__HASHKVRESPONSE,
 &ETCDSERVERPB__HASHREQUEST,
 &ETCDSERVERPB__HASHRESPONSE,
+&ETCDSERVERPB__HISTORYEND,
 &ETCDSERVERPB__LEASECHECKPOINT,
 &ETCDSERVERPB__LEASECHECKPOINTREQUEST,
 &ETCDSERVERPB__LEASECHECKPOINTRESPONSE,

@@ -8,7 +8,7 @@ use cored_conditions::{Finding, Impact, Kind};
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_engine::control_state::Alarms;
 use cored_engine::request::{
-    self, DefragmentResult, HashReply, Reply, Request, StatusReply, TypedRequest,
+    self, DefragmentResult, HashReply, HistoryEnd, Reply, Request, StatusReply, TypedRequest,
 };
 use cored_proto::call::ClusterIdentity;
 use cored_proto::etcdserverpb as pb;
@@ -166,6 +166,14 @@ impl Api {
         // the index for an upper bound of the revision when it restores a cluster. Only committed
         // entries count, because the others can be discarded.
         let index = status.raft_applied_index + revision.0.cast_unsigned();
+        let history_end = match status.history_end {
+            HistoryEnd::Unknown => None,
+            HistoryEnd::At { epoch, position } => Some(pb::HistoryEnd {
+                epoch,
+                revision: position.revision.0,
+                control_records: position.others,
+            }),
+        };
         Ok(pb::StatusResponse {
             header: Some(header),
             version: ETCD_VERSION.to_owned(),
@@ -187,7 +195,7 @@ impl Api {
             cored_cluster_version: release.to_string(),
             cored_storage_version: readable_by.to_string(),
             cored_incarnation: self.queue.view().incarnation,
-            cored_log_entries: status.raft_index,
+            cored_history_end: history_end,
         })
     }
 

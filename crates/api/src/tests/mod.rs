@@ -235,7 +235,7 @@ fn status_reports_version_sizes_and_leader() {
     assert_eq!((status.db_size, status.db_size_in_use), (4096, 1024));
     let revision = status.header.expect("a header").revision.cast_unsigned();
     assert_eq!((status.raft_index, status.raft_applied_index), (11 + revision, 11 + revision));
-    assert_eq!(status.cored_log_entries, 12);
+    assert_eq!(status.cored_history_end, None);
     assert_eq!(status.raft_term, TERM);
     assert_eq!((status.leader, status.db_size_quota), (IDENTITY.member_id, 2 << 30));
     assert_eq!(status.errors, Vec::<String>::new());

@@ -257,7 +257,7 @@ impl Model {
             db_bytes: 4096,
             db_in_use_bytes: 1024,
             raft_term: TERM,
-            raft_index: 12,
+            history_end: Default::default(),
             raft_applied_index: 11,
             leader: if self.serves { IDENTITY.member_id } else { 0 },
             has_newer_formats: false,

@@ -30,8 +30,8 @@ use cored_store::{fields, variants};
 use crate::engine::{Frontier, PeerMessage, RemoteOrigin};
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
 use crate::request::{
-    Error, HashReply, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId, StatusReply,
-    TimeToLiveReply,
+    Error, HashReply, HistoryEnd, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId,
+    StatusReply, TimeToLiveReply,
 };
 use crate::route::load::Load;
 
@@ -107,8 +107,20 @@ fields! {
     TimeToLiveReply { ttl_s, granted_s, keys }
     HashReply { hash, compact_revision, hash_revision }
     StatusReply {
-        db_bytes, db_in_use_bytes, raft_term, raft_index, raft_applied_index, leader, is_disk_full, has_newer_formats,
+        db_bytes, db_in_use_bytes, raft_term, history_end, raft_applied_index, leader, is_disk_full, has_newer_formats,
         alarms, members,
+    }
+}
+
+/// A member reports the end of its history only to its own clients. In a peer message, this takes
+/// the place of a number that release 0.7 expects.
+impl Field for HistoryEnd {
+    fn put(&self, out: &mut Vec<u8>) {
+        0_u64.put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<HistoryEnd, DecodeError> {
+        u64::get(from).map(|_| HistoryEnd::Unknown)
     }
 }
 

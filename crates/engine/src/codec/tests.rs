@@ -226,7 +226,7 @@ impl Generator {
                 db_bytes: self.signed(),
                 db_in_use_bytes: self.signed(),
                 raft_term: self.number(),
-                raft_index: self.number(),
+                history_end: HistoryEnd::Unknown,
                 raft_applied_index: self.number(),
                 leader: self.number(),
                 has_newer_formats: self.flag(),

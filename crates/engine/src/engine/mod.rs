@@ -598,6 +598,7 @@ impl Engine {
             stats.shards = self.core.control.map.lanes().len();
             stats.leases_expired = coordinator.leases.ends.expired;
             stats.is_disk_full = coordinator.own.space.is_disk_full;
+            stats.is_leaderless = self.core.lanes[0].group.is_leaderless();
             stats.is_corrupt = coordinator.corruption.is_corrupt;
             stats.has_newer_formats =
                 coordinator.checkpoint.has_newer_formats(&self.core, &coordinator.releases);
@@ -612,7 +613,6 @@ impl Engine {
             stats.recovery_bytes += store.recovery_bytes();
             stats.bytes += store.logical_bytes();
             stats.bytes_in_use += store.bytes_in_use();
-            stats.raft_index += state.group.last_index();
             stats.raft_applied += state.group.commit_index();
         }
         stats

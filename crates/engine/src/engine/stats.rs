@@ -31,8 +31,8 @@ pub struct CoreStats {
     /// Events sent to watchers.
     pub events: u64,
     pub leases_expired: u64,
-    /// The last Raft index, summed over the lanes.
-    pub raft_index: u64,
+    /// Whether this member hears from no leader. Set only on lane 0's core.
+    pub is_leaderless: bool,
     /// The Raft commit index, summed over the lanes. Clients see it as the applied index.
     pub raft_applied: u64,
     /// Whether this member's disk is full. Set only on lane 0's core.

@@ -21,7 +21,7 @@ use cored_store::redo::Chunks;
 use cored_store::standby::SourceRecord;
 use cored_store::tenants::Limit;
 use cored_store::txn::{Allowance, TxnError, cost};
-use cored_store::types::{LeaseId, Revision};
+use cored_store::types::{LeaseId, Position, Revision};
 
 pub use slice::{LargeRange, ReadLimits, SLICE_BYTES, Slice, SliceOutput, SliceReply, SortBounds};
 pub use table::*;
@@ -411,6 +411,20 @@ pub struct RangeReply {
     pub count: i64,
 }
 
+/// The end of the gap-free history in a member's logs, committed or not. It is what a forced start
+/// keeps, and so the only measure of which member has more. A sum over the lanes is none, because it
+/// also counts the entries after a gap.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum HistoryEnd {
+    /// The member hears from a leader, so nobody needs the measure, and it is not computed.
+    #[default]
+    Unknown,
+    At {
+        epoch: u64,
+        position: Position,
+    },
+}
+
 /// The engine's part of a status response.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StatusReply {
@@ -420,8 +434,7 @@ pub struct StatusReply {
     pub db_in_use_bytes: i64,
     /// Lane 0's Raft term.
     pub raft_term: u64,
-    /// Entries appended, summed over all lanes.
-    pub raft_index: u64,
+    pub history_end: HistoryEnd,
     /// Entries committed, summed over all lanes. Clients see this as the applied index.
     pub raft_applied_index: u64,
     /// The leader's ID, or 0 if unknown.

@@ -23,6 +23,7 @@ use crate::engine::message::{
     Message, Origin, checkpoint, confirmation, control, epoch, forwarding, members, moves,
     operations, requests, transfer, watches,
 };
+use crate::engine::reads::status;
 use crate::engine::{
     Engine,
     turn::{BackgroundWork, Effects},
@@ -180,9 +181,16 @@ fn on_reads(engine: &mut Engine, from: CoreId, message: reads::Message, fx: &mut
             let found = ShardsReply::Stats(engine.stats());
             engine.core.send(from, Message::All { op, found }, fx);
         }
+        Message::QueryAll { op, query: ShardsQuery::Tails } => {
+            let found = ShardsReply::Tails(status::tails(core));
+            core.send(from, Message::All { op, found }, fx);
+        }
         Message::QueryAll { op, query } => engine.queries.receive(core, from, op, query, fx),
         Message::All { op, found: ShardsReply::Stats(stats) } => {
-            engine.reads.receive_stats(core, op, stats, fx);
+            engine.reads.statuses.receive_stats(core, op, stats, fx);
+        }
+        Message::All { op, found: ShardsReply::Tails(tails) } => {
+            engine.reads.statuses.receive_tails(core, op, tails, fx);
         }
         Message::All { op, found: ShardsReply::Found(has_found) } => {
             engine.coordinate(|coordinator, core| {

@@ -161,7 +161,7 @@ impl Engine {
             return core.reply(id, Err(error.into()), fx);
         }
         match request {
-            LocalRequest::Status => self.reads.begin_status(core, id, fx),
+            LocalRequest::Status => self.reads.statuses.begin(core, id, fx),
             LocalRequest::Roster => {
                 let body = ReplyBody::Roster(roster::entries(core));
                 core.reply(id, Ok(Reply { revision: core.revision(), body }), fx);

@@ -16,6 +16,7 @@ use cored_store::watch::{Encode, WatcherId};
 
 use super::Origin;
 use crate::engine::stats::CoreStats;
+use crate::lane::{CommittedEntry, Cut};
 use crate::order::Pin;
 use crate::request::ReadLimits;
 use crate::shard::{HistoryReply, RangeTooLarge, Rows};
@@ -133,6 +134,8 @@ pub enum ShardsQuery {
     Forget,
     /// Return sizes, counters and Raft indexes.
     Stats,
+    /// Return each lane's entries after its cut, committed or not.
+    Tails,
 }
 
 /// The state that must not change while a digest runs. A compaction or a range move can remove
@@ -180,4 +183,13 @@ pub enum ShardsReply {
     /// The core has applied a compaction or a range move since the digest started.
     Overtaken,
     Stats(CoreStats),
+    Tails(Vec<LaneTail>),
+}
+
+/// A lane's cut at some position that the watermark has reached, and all entries after it.
+#[derive(Debug)]
+pub struct LaneTail {
+    pub lane: LaneId,
+    pub cut: Cut,
+    pub entries: Vec<CommittedEntry>,
 }

@@ -258,7 +258,9 @@ impl ShardsOperations {
             // so `continue_digest` notices the change and restarts the digest.
             ShardsReply::Overtaken => {}
             ShardsReply::Found(_) => unreachable!("`LeaseSearches` handles them"),
-            ShardsReply::Stats(_) => unreachable!("`ShardedReads` handles them"),
+            ShardsReply::Stats(_) | ShardsReply::Tails(_) => {
+                unreachable!("`StatusRequests` handles them")
+            }
         }
         if read.missing > 0 {
             return OperationProgress::Waits;

@@ -11,7 +11,8 @@
 //! module       purpose
 //! ranges       reads a range from several shards
 //! counts       caches the shards' key counts for `ranges`
-//! sharded      reads a watcher's history, registers watchers, and collects the status
+//! sharded      reads a watcher's history, and registers watchers
+//! status       collects a status response from all cores
 //! merging      merges the shards' replies for `ranges` and `sharded`
 //! all_shards   on core 0: sends queries to all shards
 //! searches     on core 0: checks the permissions for the keys of leases
@@ -25,3 +26,4 @@ pub mod queries;
 pub mod ranges;
 pub mod searches;
 pub mod sharded;
+pub mod status;

@@ -133,7 +133,7 @@ impl ShardsQueries {
                 self.digests.remove(&op);
                 return;
             }
-            ShardsQuery::Stats => unreachable!("the engine handles this"),
+            ShardsQuery::Stats | ShardsQuery::Tails => unreachable!("the engine handles these"),
             ShardsQuery::KeysOf(lease, at) => keys_of(core, lease, at),
             ShardsQuery::Search(search) => {
                 let Some(found) = self.search(core, op, &search) else {

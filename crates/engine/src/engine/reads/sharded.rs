@@ -2,8 +2,7 @@
 //! them. Each shard reads its *part* of the range, and this core merges the parts. If keys have
 //! moved, their part is requested again using the newer range map.
 //!
-//! This module also collects the cores' statistics for a status request. It passes the replies for
-//! range reads on to `ranges`.
+//! This module passes the replies for range reads on to `ranges`.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +12,16 @@ use cored_store::watch::WatcherId;
 
 use super::merging::{WatcherRead, merge_history};
 use super::ranges::RangeReads;
-use crate::engine::message::reads::{Message, PartRead, ShardRead, ShardReadReply, ShardsQuery};
-use crate::engine::{core::Core, message::Origin, stats::CoreStats, turn::Effects};
-use crate::request::{Reply, ReplyBody, RequestId, StatusReply};
+use super::status::StatusRequests;
+use crate::engine::message::reads::{Message, PartRead, ShardRead, ShardReadReply};
+use crate::engine::{core::Core, turn::Effects};
 
 /// The reads in progress, by operation ID.
 #[derive(Default)]
 pub struct ShardedReads {
     pub ranges: RangeReads,
+    pub statuses: StatusRequests,
     reads: BTreeMap<u64, ShardedRead>,
-    statuses: BTreeMap<u64, StatusRequest>,
 }
 
 /// One watcher's history read or registration.
@@ -41,28 +40,11 @@ struct Part {
     reply: Option<ShardReadReply>,
 }
 
-/// A status request, and the sum of the statistics received from the cores so far.
-struct StatusRequest {
-    id: RequestId,
-    stats: CoreStats,
-    missing: u16,
-}
-
 /// A watcher's completed read, which the caller must pass to the watch hub. `None` if no such read
 /// has completed.
 pub type WatcherResult = Option<(WatcherId, WatcherRead)>;
 
 impl ShardedReads {
-    /// Starts collecting sizes and Raft indexes from all cores.
-    pub fn begin_status(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) {
-        let op = core.new_operation();
-        self.statuses.insert(
-            op,
-            StatusRequest { id, stats: CoreStats::default(), missing: core.core_count },
-        );
-        core.send_to_all(|| Message::QueryAll { op, query: ShardsQuery::Stats }, fx);
-    }
-
     /// Starts a history read or a registration on the shards that own `keys`.
     pub fn begin(
         &mut self,
@@ -149,39 +131,5 @@ impl ShardedReads {
             (_, read) => read,
         };
         Some((done.watcher, read))
-    }
-
-    /// Adds one core's statistics, and responds to the client after the last core.
-    pub fn receive_stats(&mut self, core: &mut Core, op: u64, more: CoreStats, fx: &mut Effects) {
-        let Some(StatusRequest { id, stats, missing }) = self.statuses.get_mut(&op) else { return };
-        stats.bytes += more.bytes;
-        stats.bytes_in_use += more.bytes_in_use;
-        stats.raft_index += more.raft_index;
-        stats.raft_applied += more.raft_applied;
-        stats.is_disk_full |= more.is_disk_full;
-        stats.has_newer_formats |= more.has_newer_formats;
-        *missing -= 1;
-        if *missing > 0 {
-            return;
-        }
-        let id = *id;
-        let stats = *stats;
-        self.statuses.remove(&op);
-        let status = StatusReply {
-            db_bytes: stats.bytes as i64,
-            db_in_use_bytes: stats.bytes_in_use.max(0),
-            raft_term: core.term(),
-            raft_index: stats.raft_index,
-            raft_applied_index: stats.raft_applied,
-            leader: core.order.leader().id().unwrap_or(0),
-            is_disk_full: stats.is_disk_full,
-            has_newer_formats: stats.has_newer_formats,
-            // Kind 0 (`NONE`) selects all alarms.
-            alarms: core.control.alarms.of(0).collect(),
-            members: core.control.known_members(&core.members.configuration).members,
-        };
-        let revision = core.revision();
-        let origin = Origin { core: core.id, id };
-        core.respond(origin, Ok(Reply { revision, body: ReplyBody::Status(status) }), fx);
     }
 }

@@ -8,7 +8,7 @@ use super::*;
 use crate::checkpoint_format::Manifest;
 use crate::engine::message::{Message, checkpoint};
 use crate::lane::{Cut, ELECTION_TICKS, Group, Output, RaftMessage, Voters};
-use crate::request::MemberChange;
+use crate::request::{HistoryEnd, MemberChange};
 
 pub(super) const LEADER: u64 = 2;
 
@@ -331,6 +331,36 @@ fn a_member_that_has_copied_a_checkpoint_rejects_a_leader_that_lacks_its_entries
     let responses = out.messages.iter().chain(&out.after_persist);
     let responses: Vec<_> = responses.map(|response| (response.term, response.index)).collect();
     assert_eq!(responses, [(7, 0)], "the leader steps down, and nothing is acknowledged");
+}
+
+/// Lane 1 has missed revision 3, so the later entries of lane 0 are worth nothing.
+#[test]
+fn a_leaderless_member_reports_what_a_forced_start_would_keep() {
+    let mut before = two();
+    before.put(0, "a", "1");
+    let lane_1 = before.log[1].clone();
+    before.put(0, "x", "2");
+    before.put(0, "a", "3");
+    let complete = before.log.clone();
+    for _ in 0..10 {
+        before.put(0, "a", "4");
+    }
+    let uneven = vec![before.log[0].clone(), lane_1];
+    assert!(uneven.concat().len() > complete.concat().len());
+
+    let reported = |node: &mut Node| match node.call(1, Request::Status).expect("a status").body {
+        ReplyBody::Status(status) => status.history_end,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(reported(&mut before), HistoryEnd::Unknown, "it leads");
+    for (log, revision) in [(uneven, Revision(2)), (complete, Revision(4))] {
+        let recovery = recover(log.clone(), &CheckpointState::default()).expect("valid logs");
+        let (epoch, position) = recovery.start.committed.exposed;
+        assert_eq!(position.revision, revision);
+        let mut node = Node::start_among(three(), 2, 2, log, None);
+        assert_eq!(node.order.watermark(), Revision(1), "nothing is known to be committed");
+        assert_eq!(reported(&mut node), HistoryEnd::At { epoch, position });
+    }
 }
 
 /// A delayed frontier has revision 2, but clients may have seen revision 3 here.

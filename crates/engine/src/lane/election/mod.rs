@@ -168,6 +168,12 @@ impl Group {
         self.election.priorities.get(&member).copied().unwrap_or(DEFAULT_PRIORITY)
     }
 
+    /// Whether this member knows no leader, or has not heard from it for an election timeout. A
+    /// learner never campaigns, so it keeps its last leader however long that is silent.
+    pub fn is_leaderless(&self) -> bool {
+        self.leader().is_none() || self.election.leaderless_ticks > ELECTION_TICKS
+    }
+
     /// Returns true for one tick per election timeout while this member hears from no leader. The
     /// caller uses it to send the membership to all peers at that interval.
     pub fn misses_leader(&self) -> bool {
