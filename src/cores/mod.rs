@@ -174,6 +174,7 @@ pub(crate) fn engine_settings(shared: &Shared) -> EngineSettings {
     EngineSettings {
         member,
         session: logs::salt(),
+        first_term: cored_os::unix_ms(),
         order: Arc::clone(&shared.order),
         members: shared.members.configuration.clone(),
         checkpoint_bytes: shared.config.checkpoint_wal_bytes,

@@ -27,4 +27,9 @@ pub enum Error {
         "the source does not state its identity. A cored needs the cluster version 0.6 for that"
     )]
     Unidentified,
+    #[error(
+        "these flags give the new cluster the ID of its source, so clients could not tell them apart. \
+         Use another --initial-cluster-token on all members"
+    )]
+    SameId,
 }

@@ -55,6 +55,7 @@ mod standby_history;
 mod start_stop;
 mod ten_years;
 mod tenants;
+mod terms;
 mod tls;
 mod upgrade;
 mod waiting;

@@ -180,10 +180,12 @@ fn cores_without_a_lane_report_the_term() {
         command.args(["--cores=3", "--lanes=1"]);
     });
     server.put("k", "1");
+    let (_, status) = server.call("/v3/maintenance/status", &serde_json::json!({}));
+    assert!(status["raftTerm"].is_string(), "{status}");
     for mut http in Vec::from_iter((0..12).map(|_| server.http())) {
         let range = serde_json::json!({ "key": "aw==" });
         let (_, response) = http.call("/v3/kv/range", &range).expect("a response");
-        assert_eq!(response["header"]["raft_term"], "1", "{response}");
+        assert_eq!(response["header"]["raft_term"], status["raftTerm"], "{response}");
     }
 }
 

@@ -87,8 +87,9 @@ pub fn restore<E: From<Error>>(
 ) -> Result<RestoredIds, E> {
     let mut of_backup = config.clone();
     if let Some(hash) = initial.hash() {
-        // A second restore of a backup takes the revision and the term back, so it should be another
-        // cluster. But members that are restored separately must arrive at the same ID.
+        // A second restore of a backup takes the revision back, so it should be another cluster. But
+        // members that are restored separately must arrive at the same ID. Their term rises all the
+        // same, because a cluster's first election takes it from the clock.
         let is_alone = config.initial_cluster.len() == 1;
         let suffix = if is_alone { data_dir::random() } else { hash };
         of_backup.cluster_token += &format!("\0{suffix:016x}");

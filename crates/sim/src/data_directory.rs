@@ -130,7 +130,7 @@ impl DataDirectory {
         let logged = logs.recovery.start.members.as_ref().filter(|logged| logged.replaces(first));
         match logged.unwrap_or(first).clone() {
             members if input.is_forced && members.members.len() > 1 => {
-                startup.force_new_cluster(logs, &members, salt | 1)
+                startup.force_new_cluster(logs, &members, salt | 1, salt % 4 * 2000)
             }
             _ => Ok(logs),
         }

@@ -375,6 +375,7 @@ impl Member {
         let cores = logs.into_cores(&EngineSettings {
             member: self.id,
             session,
+            first_term: session % 4 * 1000,
             members: self.configuration.clone(),
             order: Arc::clone(&self.order),
             checkpoint_bytes: self.sizes.log_bytes,

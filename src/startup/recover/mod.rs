@@ -219,7 +219,12 @@ fn open_logs(
     let configuration = logs.recovery.start.control.known_members(&members.configuration);
     force_new_cluster::check(config, &Members { configuration, ..members.clone() })?;
     let mut startup = data_dir.startup(config, directory, state, checkpoint);
-    Ok(startup.force_new_cluster(logs, &members.configuration, data_dir::random())?)
+    Ok(startup.force_new_cluster(
+        logs,
+        &members.configuration,
+        data_dir::random(),
+        cored_os::unix_ms(),
+    )?)
 }
 
 fn log_settings(prepared: &Prepared, identity: &Identity) {

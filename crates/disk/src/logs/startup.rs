@@ -93,12 +93,14 @@ impl<L: LogDirectory> Startup<'_, L> {
 
     /// Atomically removes all other members from `members`, the current membership. `logs` is the
     /// result of [`Startup::open`], and `incarnation` a new random number other than 0, which makes
-    /// the old members and the new cluster reject each other.
+    /// the old members and the new cluster reject each other. `first_term` is the Unix time in
+    /// milliseconds.
     pub fn force_new_cluster(
         &mut self,
         logs: Logs<L::Disk>,
         members: &Configuration,
         incarnation: u64,
+        first_term: u64,
     ) -> Result<Logs<L::Disk>, Error> {
         let Identity { member, directory_id, .. } = *self.identity;
         let own = members.members.iter().find(|it| it.id == member).expect("it is a member");
@@ -113,7 +115,7 @@ impl<L: LogDirectory> Startup<'_, L> {
             directory_ids: [(member, directory_id)].into(),
             incarnation,
         };
-        let lanes = new_cluster::force_new_cluster(logs.recovery, &configuration);
+        let lanes = new_cluster::force_new_cluster(logs.recovery, &configuration, first_term);
         self.rewrite(logs.open, lanes, configuration)
     }
 

@@ -33,6 +33,7 @@ fn core_logs(logs: Logs<DirectDisk>) -> impl Iterator<Item = CoreLog<DirectDisk>
     let settings = EngineSettings {
         member: 1,
         session: 1,
+        first_term: 0,
         members: Configuration::single(1),
         order: Order::new(1, 1, Position::START).into(),
         checkpoint_bytes: 0,

@@ -71,7 +71,12 @@ impl Survivor {
         let checkpoint = self.checkpoints.checkpoint();
         let mut startup =
             self.data_dir.startup(&self.config, &self.directory, &self.state, checkpoint);
-        self.logs = startup.force_new_cluster(self.logs, &self.members, data_dir::random())?;
+        self.logs = startup.force_new_cluster(
+            self.logs,
+            &self.members,
+            data_dir::random(),
+            cored_os::unix_ms(),
+        )?;
         self.members = self.identity().configuration.clone();
         Ok(self)
     }

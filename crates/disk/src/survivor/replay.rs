@@ -31,6 +31,7 @@ pub(super) fn freeze<D: Disk>(
     let settings = EngineSettings {
         member: identity.member,
         session: logs::salt(),
+        first_term: 0,
         members,
         order: Arc::new(Order::new(identity.lanes, 1, start.at)),
         checkpoint_bytes: u64::MAX,

@@ -265,6 +265,7 @@ impl Group {
                 self.observe(&message);
                 // raft-rs fails only for senders outside the configuration.
                 let _ = self.node.step(message);
+                self.skip_to_first_term();
                 // The message may have brought entries that were already reported as committed.
                 self.commit_to(self.reported_commit);
             }

@@ -18,8 +18,8 @@ use cored_store::redo::{self, Configuration, Record};
 use super::Recovery;
 use crate::lane::RecoveredLane;
 
-/// The lost members may have held elections without this one. Clients such as Patroni remember the
-/// highest term of a cluster, and ignore a member with a lower one.
+/// How many elections the lost members are assumed to have held without this one, if the clock is
+/// behind this member's own term and so cannot tell.
 const MISSED_TERMS_MAX: u64 = 1_000_000;
 
 /// The latest membership version that was logged, committed or not, or 0 if there is none.
@@ -29,9 +29,18 @@ pub fn latest_version(recovery: &Recovery) -> u64 {
 
 /// Drops the unusable epochs from all lanes, and commits `configuration` in lane 0. `configuration`
 /// must list only this member. The caller must atomically replace the logs with the returned lanes.
-pub fn force_new_cluster(recovery: Recovery, configuration: &Configuration) -> Vec<RecoveredLane> {
+///
+/// The cluster keeps its ID, so its term must not fall. The lost members may have had later terms,
+/// and so may another survivor that was forced before. The term therefore continues at `first_term`,
+/// which comes from the clock, as in [`EngineSettings`](crate::EngineSettings).
+pub fn force_new_cluster(
+    recovery: Recovery,
+    configuration: &Configuration,
+    first_term: u64,
+) -> Vec<RecoveredLane> {
     let Recovery { start, mut lanes, .. } = recovery;
-    let term = lanes.iter().map(RecoveredLane::term).max().unwrap_or(0) + MISSED_TERMS_MAX;
+    let own_term = lanes.iter().map(RecoveredLane::term).max().unwrap_or(0);
+    let term = if first_term > own_term { first_term } else { own_term + MISSED_TERMS_MAX };
     let (last_usable_epoch, _) = start.committed.exposed;
     for lane in &mut lanes {
         lane.truncate_after(last_usable_epoch);

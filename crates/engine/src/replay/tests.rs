@@ -267,6 +267,15 @@ fn mismatched_files_are_rejected() {
 }
 
 #[test]
+fn continuing_alone_raises_the_term_to_the_clock_unless_that_is_behind() {
+    for (clock, expected) in [(5_000, 5_000), (0, 1_000_001)] {
+        let recovery = read(two_lanes(), &<_>::default()).expect("valid logs");
+        let lanes = new_cluster::force_new_cluster(recovery, &Configuration::single(1), clock);
+        assert_eq!(lanes[0].term(), expected);
+    }
+}
+
+#[test]
 fn continuing_alone_keeps_everything_up_to_the_first_gap() {
     let [first, second] = two_lanes();
     let unusable = first.clone().opens(2).entry(&[recorded(epoch(2, at(8, 2), &[5, 4]))]);
@@ -279,7 +288,8 @@ fn continuing_alone_keeps_everything_up_to_the_first_gap() {
     ] {
         let (own, none) =
             (Configuration { version: 9, ..Configuration::single(1) }, <_>::default());
-        let lanes = new_cluster::force_new_cluster(read(lanes, &none).expect("valid logs"), &own);
+        let lanes =
+            new_cluster::force_new_cluster(read(lanes, &none).expect("valid logs"), &own, 0);
         let encode = |it: LogRecord| (it.kind as u8, [&it.head[..], &it.body].concat().into());
         let records = lanes.iter().map(|lane| lane.records().map(encode).collect()).collect();
         let recovery =

@@ -119,6 +119,7 @@ impl Member {
                 settings: EngineSettings {
                     member: self.id,
                     session: self.starts,
+                    first_term: 0,
                     members: self.first_membership.clone(),
                     order: Arc::clone(&self.order),
                     checkpoint_bytes: 1 << 30,

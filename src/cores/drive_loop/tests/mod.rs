@@ -136,6 +136,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
     let settings = EngineSettings {
         member,
         session: 1,
+        first_term: 0,
         members: members.clone(),
         order: Arc::clone(&order),
         checkpoint_bytes: u64::MAX,

@@ -132,7 +132,7 @@ impl Core {
         settings: &EngineSettings,
         members: Membership,
         control: ControlState,
-        lanes: Vec<LaneState>,
+        mut lanes: Vec<LaneState>,
     ) -> Core {
         debug_assert!(
             lanes
@@ -141,6 +141,12 @@ impl Core {
                 .eq((id.0..lane_count).step_by(core_count.into())),
             "a core has exactly its own lanes, in ascending order"
         );
+        // Every elected leader logs an entry in lane 0 after the barrier of the checkpoint's epoch.
+        // So without one, the store is empty or was just restored.
+        let barrier = control.epoch.barriers.first().copied().unwrap_or(0);
+        if id == CoreId(0) && lanes[0].group.last_index() == barrier {
+            lanes[0].group.set_first_term(settings.first_term);
+        }
         Core {
             id,
             core_count,

@@ -130,6 +130,7 @@ impl Node {
                 log_bytes: 0,
                 settings: EngineSettings {
                     session: 1,
+                    first_term: 0,
                     member: 1,
                     order: Arc::clone(&order),
                     members: members.clone(),

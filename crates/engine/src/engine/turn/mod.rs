@@ -55,6 +55,10 @@ pub struct EngineSettings {
     pub member: u64,
     /// Must differ on every restart, so that responses to earlier requests are ignored.
     pub session: u64,
+    /// The lowest term for the first election of a new or restored cluster. An earlier cluster may
+    /// have had the same ID, and clients such as Patroni ignore a cluster whose term has fallen. The
+    /// server passes the Unix time in milliseconds, which rises faster than any cluster's term.
+    pub first_term: u64,
     /// The initial membership, used unless the log or checkpoint has a newer one.
     pub members: Configuration,
     /// The counter of positions, the watermark, and the other state that all cores share.

@@ -15,8 +15,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use cored_store::probe::{probe, probe_if};
-use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
+use raft::{CAMPAIGN_ELECTION, INVALID_ID, StateRole};
 
 use super::{Cut, ELECTION_TICKS, Group};
 
@@ -52,6 +52,9 @@ pub(super) struct Election {
     silent_ticks: usize,
     /// Ticks since this member last heard from a leader. A campaign does not reset them.
     leaderless_ticks: usize,
+    /// The lowest term in which this member campaigns while its log ends at `first_term_after`.
+    first_term: u64,
+    first_term_after: Cut,
     /// A leadership transfer to this member (`MsgTimeoutNow`), deferred until all local entries are
     /// durable.
     pub(super) transfer: Option<Message>,
@@ -200,8 +203,37 @@ impl Group {
         // raft-rs panics if the only voter wins before all its entries are durable.
         if self.is_durable() {
             self.node.raft.election_elapsed = 0;
+            if self.needs_first_term() && self.voters().len() == 1 {
+                // The only voter wins immediately, so it cannot skip terms after its pre-vote.
+                self.node.raft.become_follower(self.election.first_term - 1, INVALID_ID);
+            }
             // The result is always `Ok`.
             let _ = self.node.campaign();
+        }
+    }
+
+    /// Makes this member campaign in at least `term`, until it has an entry of any leader.
+    ///
+    /// It enters that term only once it has won a pre-vote. If it started there, a member that
+    /// starts late, or joins with an empty log, would depose the leader.
+    pub fn set_first_term(&mut self, term: u64) {
+        self.election.first_term = term;
+        self.election.first_term_after = self.last();
+    }
+
+    fn needs_first_term(&self) -> bool {
+        self.term() < self.election.first_term && self.last() == self.election.first_term_after
+    }
+
+    /// If this member has just won a pre-vote for too low a first term, campaigns again in that term.
+    pub(super) fn skip_to_first_term(&mut self) {
+        if self.is_candidate() && self.needs_first_term() {
+            probe("a first election skips terms");
+            let raft = &mut self.node.raft;
+            // Otherwise the voters would log two votes.
+            raft.msgs.retain(|message| message.msg_type != MessageType::MsgRequestVote);
+            raft.become_follower(self.election.first_term - 1, INVALID_ID);
+            raft.campaign(CAMPAIGN_ELECTION);
         }
     }
 

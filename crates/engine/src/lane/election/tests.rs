@@ -71,6 +71,31 @@ fn has_successor(groups: &[Group]) -> bool {
 }
 
 #[test]
+fn only_the_first_election_skips_terms_and_a_late_member_deposes_nobody() {
+    let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
+    let group = |id| {
+        let recovered = RecoveredLane::default();
+        let mut group = Group::new(LaneId(0), id, &voters, recovered, &Limits::SERVER);
+        group.set_first_term(id * 1000);
+        group
+    };
+    let groups = (1..=3).map(group).collect();
+    let mut cluster = Cluster { groups, mute: vec![3], deaf: vec![3] };
+    cluster.ticks_until(|groups| groups[0].is_leader());
+    assert_eq!(cluster.groups[0].term(), 1000);
+
+    cluster.mute.clear();
+    cluster.deaf.clear();
+    cluster.groups[2].campaign();
+    cluster.ticks_until(|groups| groups[2].last_index() > 0);
+    assert!(cluster.groups[0].is_leader());
+
+    cluster.isolate(1);
+    cluster.ticks_until(has_successor);
+    assert_eq!(cluster.groups[1].term(), 1001);
+}
+
+#[test]
 fn a_silent_leader_is_replaced_within_a_bounded_time() {
     for term in 1..=12 {
         for (members, isolated, ticks) in [(3, &[1][..], 12..=12), (5, &[1, 2], 12..=13)] {
