@@ -287,7 +287,7 @@ fn a_foreign_or_newer_manifest_is_rejected() {
         let crc = crc32c::crc32c(&bytes[12..]);
         bytes[8..12].copy_from_slice(&crc.to_le_bytes());
     });
-    disk.assert_open_fails(16, &[MANIFEST_1, "has format 9", "reads up to 4"]);
+    disk.assert_open_fails(16, &[MANIFEST_1, "has format 9", "reads up to 5"]);
     back();
     disk.rewrite(|manifest| manifest.cluster = 0xabc);
     disk.assert_open_fails(15, &["member 0000000000000009 of cluster 0000000000000abc"]);
