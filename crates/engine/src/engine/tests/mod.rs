@@ -27,6 +27,7 @@ mod leases;
 mod members;
 mod pacing;
 mod pages;
+mod recovery;
 mod roles;
 mod tenants;
 mod turns;
