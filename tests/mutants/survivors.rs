@@ -64,6 +64,12 @@ pub const SURVIVORS: &[(&str, &str)] = &[
          `entries_of_a_later_term_are_not_fetched` tests it.",
     ),
     (
+        "a member ignores the term of a copied checkpoint",
+        "It takes five voters, and a leader that is deposed before its epoch begins, and that then \
+         reaches a member which has just copied a checkpoint. \
+         `a_member_that_has_copied_a_checkpoint_rejects_a_leader_that_lacks_its_entries` tests it.",
+    ),
+    (
         "a watch request overtakes deferred ones",
         "The state is too rare: a client with a deferred request must have read only a part of its \
          backlog when it sends the next one. The order of the responses would show it.",
