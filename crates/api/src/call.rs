@@ -1,5 +1,6 @@
 //! A call, with what admission has found out about its caller.
 
+use std::cell::Cell;
 use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Instant;
@@ -32,6 +33,9 @@ pub struct Call {
     pub(crate) permit: Option<Permit>,
     /// Whether a standby's source knows the caller's token.
     pub(crate) is_known_at_source: bool,
+    /// Whether a standby's source has executed the call, and may have changed something. The standby
+    /// copies that change, so no later error may tell the client that nothing has changed.
+    pub(crate) has_effect_at_source: Cell<bool>,
 }
 
 impl Deref for Call {
@@ -54,6 +58,7 @@ impl Call {
             who: Credential::Anonymous,
             permit: None,
             is_known_at_source: false,
+            has_effect_at_source: Cell::new(false),
         }
     }
 

@@ -187,6 +187,7 @@ impl Api {
                     // Such a response is valid only if this cluster is still a standby.
                     let needs_confirmation = is_read_txn || row.place == Place::Confirmed;
                     if needs_confirmation && response.is_ok() {
+                        caller.has_effect_at_source.set(!is_read);
                         match self.confirm_standby().await {
                             Ok(true) => {}
                             Ok(false) => return None,
@@ -392,10 +393,68 @@ impl Api {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::task::{Context, Poll, Waker};
 
+    use cored_proto::coredpb::StandbyReport;
+    use tokio::sync::mpsc;
+
     use super::*;
-    use crate::tests::double::World;
+    use crate::tests::double::{World, settings};
+    use crate::upstream::Command;
+    use crate::{BoxFuture, Settings};
+
+    /// A source that accepts every call, and has no users.
+    #[derive(Debug)]
+    struct Source;
+
+    impl Upstream for Source {
+        fn call(
+            &self,
+            _: Method,
+            _: &Caller,
+            _: Bytes,
+            _: bool,
+        ) -> BoxFuture<'static, Result<Bytes, Status>> {
+            Box::pin(async { Ok(Bytes::new()) })
+        }
+
+        fn stream(
+            &self,
+            _: Method,
+            _: &Caller,
+        ) -> (mpsc::Sender<Bytes>, mpsc::Receiver<StreamEvent>) {
+            unreachable!("there are no streams")
+        }
+
+        fn lost(&self) -> BoxFuture<'static, ()> {
+            Box::pin(std::future::pending())
+        }
+
+        fn is_lost(&self) -> bool {
+            false
+        }
+
+        fn command(&self, _: Command) -> BoxFuture<'_, Option<StandbyReport>> {
+            unreachable!("there is no operator")
+        }
+    }
+
+    #[test]
+    fn a_change_that_the_source_has_made_is_not_rejected() {
+        let mut world = World::with(Settings { source: Some(Arc::new(Source)), ..settings() });
+        world.queue.publish(|view| {
+            view.has_peers = true;
+            view.follows = true;
+        });
+        world.model.rejects = Some(Error::NoLeader);
+        let add = pb::AuthRoleAddRequest { name: "role".into() };
+        let added = world.call::<pb::AuthRoleAddResponse>("etcdserverpb.Auth/RoleAdd", &add);
+        assert_eq!(added, Err(Status::TIMEOUT));
+        let get = pb::RangeRequest { key: "a".into(), ..Default::default() };
+        let read = world.call::<pb::RangeResponse>("etcdserverpb.KV/Range", &get);
+        assert_eq!(read, Err(Status::NO_LEADER));
+    }
 
     /// Another member completed a takeover while this one, the leader, was paused.
     #[test]

@@ -65,8 +65,11 @@ impl Api {
             match source.call(Method::LimitSet, call, request.encode_to_vec().into(), false).await {
                 Err(status) if status.code == Code::Unimplemented => {}
                 Err(status) => return Err(status),
-                // The limits of a user who has not been copied yet arrive with the next poll.
-                Ok(_) => request.limits.retain(|limit| !self.lacks_user(limit)),
+                Ok(_) => {
+                    call.has_effect_at_source.set(true);
+                    // The limits of a user who has not been copied yet arrive with the next poll.
+                    request.limits.retain(|limit| !self.lacks_user(limit));
+                }
             }
         }
         if request.limits.iter().any(|limit| self.lacks_user(limit)) {

@@ -91,8 +91,8 @@ impl Api {
         }
         leader.hand_to(Some(to));
         // `hand_to` only records the target. A status request triggers a turn on every core, so
-        // that core 0 notices it and starts the transfer.
-        self.queue.own_status().await?;
+        // that core 0 notices it and starts the transfer. If the request fails, the next turn does.
+        let _ = self.queue.own_status().await;
         self.wait_for_leader(|leader| leader == to).await.map(|()| done)
     }
 

@@ -214,7 +214,11 @@ impl UnaryCall {
     /// Records the call's end in the metrics, the slow log and the audit log.
     #[inline]
     fn finish(&mut self, served: Result<Response, Status>) -> Result<Response, Status> {
-        let served = self.stop_timer(served.map_err(|status| self.api.or_fenced(status)));
+        let served = match served {
+            Err(_) if self.call.has_effect_at_source.get() => Err(Status::TIMEOUT),
+            served => served.map_err(|status| self.api.or_fenced(status)),
+        };
+        let served = self.stop_timer(served);
         if let Some(mut audit) = self.audit.take() {
             audit.finish(served.as_ref());
         }
