@@ -17,7 +17,7 @@
 //! duplicates      finds keys written twice          footprint       the keys and leases to latch
 //! reads           reads from several shards         gathered_state  the result of those reads
 //! cost            estimates made before evaluation  allowance       the limits of one attempt
-//! growth          checks quota and prefix limits
+//! growth          checks quota and prefix limits    needed_values   scans that wait for the disk
 //! ```
 
 mod allowance;
@@ -28,6 +28,7 @@ mod execution;
 mod footprint;
 pub mod gathered_state;
 mod growth;
+mod needed_values;
 mod range_request;
 pub mod reads;
 mod select;
