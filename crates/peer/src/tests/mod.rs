@@ -647,35 +647,19 @@ fn memory_is_bounded_for_an_unreachable_peer() {
 }
 
 #[test]
-fn an_oversized_response_becomes_an_error() {
-    run(async {
-        let (mut one, mut two) = pair(1).await;
-        one.send(0, 2, [responded(1, RESPONSE_BYTES_MAX), fetch_entries(1)]);
-        until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 2).await;
-        let PeerMessage::Reply { requester, .. } = responded(1, 0) else { unreachable!() };
-        let reply = Err(txn::TxnError::ResponseTooLarge.into());
-        assert_eq!(
-            two.messages(0),
-            formatted(1, [PeerMessage::Reply { requester, reply, others: 0 }, fetch_entries(1)])
-        );
-    });
-}
-
-#[test]
-fn an_oversized_response_to_a_write_does_not_reject_it() {
+fn an_oversized_response_becomes_an_error_that_rejects_no_applied_write() {
     run(async {
         let (mut one, mut two) = pair(1).await;
         let PeerMessage::Reply { requester, .. } = responded(1, 0) else { unreachable!() };
+        let reply = |reply| PeerMessage::Reply { requester, reply, others: 0 };
         let mut put = pb::PutResponse::default();
         put.prev_kv.get_or_insert_default().value = vec![7; RESPONSE_BYTES_MAX].into();
-        let reply = Ok(Reply { revision: Revision(2), body: ReplyBody::Put(put) });
-        one.send(0, 2, [PeerMessage::Reply { requester, reply, others: 0 }]);
-        until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 1).await;
-        let reply = Err(Error::Timeout);
-        assert_eq!(
-            two.messages(0),
-            formatted(1, [PeerMessage::Reply { requester, reply, others: 0 }])
-        );
+        let put = reply(Ok(Reply { revision: Revision(2), body: ReplyBody::Put(put) }));
+        one.send(0, 2, [responded(1, RESPONSE_BYTES_MAX), put, fetch_entries(1)]);
+        until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 3).await;
+        let too_large = reply(Err(txn::TxnError::ResponseTooLarge.into()));
+        let expected = [too_large, reply(Err(Error::Timeout)), fetch_entries(1)];
+        assert_eq!(two.messages(0), formatted(1, expected));
     });
 }
 
