@@ -150,6 +150,13 @@ impl Leases {
         core.reply_at(at, origin, Ok(ReplyBody::Ttls(ttls_s)));
     }
 
+    /// Responds with the IDs of all leases, in the order in which they expire.
+    pub fn list(&self, core: &mut Core, origin: Origin) {
+        let leases: Vec<_> = self.ends.clock.by_expiry().collect();
+        debug_assert_eq!(leases.len(), core.control.leases.len());
+        core.reply_state(origin, Ok(ReplyBody::Leases(leases)));
+    }
+
     /// Responds with a lease's remaining TTL. If the client also wants the keys, returns the
     /// operation that reads them instead.
     pub fn time_to_live(

@@ -14,7 +14,6 @@ mod import;
 mod quota;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use cored_store::format_version::Release;
 use cored_store::mvcc::Digest;
@@ -36,7 +35,7 @@ use crate::engine::epoch::frontier::FrontierSender;
 use crate::engine::epoch::replacement::LeaderReplacement;
 use crate::engine::members::MemberChanges;
 use crate::engine::message::operations::ClaimResult;
-use crate::engine::message::reads::{LeasedSearch, ShardsReply};
+use crate::engine::message::reads::ShardsReply;
 use crate::engine::moves::director::RangeMoves;
 use crate::engine::reads::all_shards::{OperationProgress, ShardsOperation, ShardsOperations};
 use crate::engine::reads::searches::{LeaseSearches, SearchOutcome, SearchRequest};
@@ -187,11 +186,6 @@ impl Coordinator {
         }
         let records = &mut self.leading.records;
         let hash = ShardsOperations::hash;
-        let search = |leases, forbidden, renews| SearchRequest {
-            search: Arc::new(LeasedSearch { leases, forbidden }),
-            origin,
-            renews,
-        };
         let operation = match command {
             Command::Compact { revision, physical } => {
                 let at = Revision(revision);
@@ -207,11 +201,7 @@ impl Coordinator {
             Command::LeaseKeepAlive { ids } => {
                 return self.leases.keep_alive(core, origin, &ids);
             }
-            Command::LeaseLeases => {
-                let leases: Vec<_> = self.leases.ends.clock.by_expiry().collect();
-                debug_assert_eq!(leases.len(), core.control.leases.len());
-                return core.reply_state(origin, Ok(ReplyBody::Leases(leases)));
-            }
+            Command::LeaseLeases => return self.leases.list(core, origin),
             Command::Members(change) => {
                 return self.members.change(core, origin, change, fx);
             }
@@ -235,10 +225,14 @@ impl Coordinator {
                 self.leases.time_to_live(core, origin, id, keys)
             }
             Command::CheckLeaseKeys { leases, forbidden } => {
-                return self.begin_search(core, search(leases, forbidden, false), fx);
+                return self.begin_search(
+                    core,
+                    SearchRequest::check(origin, leases, forbidden),
+                    fx,
+                );
             }
             Command::CheckedKeepAlive { ids, forbidden } => {
-                return self.begin_search(core, search(Some(ids), forbidden, true), fx);
+                return self.begin_search(core, SearchRequest::renewal(origin, ids, forbidden), fx);
             }
             Command::HashKv { revision } => hash(core, origin, revision, Digest::hash_kv()),
             Command::HashContent { revision } => hash(core, origin, revision, Digest::content()),

@@ -19,7 +19,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cored_store::auth::ForbiddenKeys;
 use cored_store::probe::probe;
+use cored_store::types::LeaseId;
 
 use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery};
 use crate::engine::{core::Core, message::Origin, turn::Effects};
@@ -29,6 +31,29 @@ pub struct SearchRequest {
     pub origin: Origin,
     /// Whether the leases are renewed if they have no forbidden key.
     pub renews: bool,
+}
+
+impl SearchRequest {
+    /// Only checks the keys of `leases`, or of all leases if it is `None`.
+    pub fn check(
+        origin: Origin,
+        leases: Option<Vec<LeaseId>>,
+        forbidden: Arc<ForbiddenKeys>,
+    ) -> SearchRequest {
+        SearchRequest {
+            search: Arc::new(LeasedSearch { leases, forbidden }),
+            origin,
+            renews: false,
+        }
+    }
+
+    pub fn renewal(
+        origin: Origin,
+        leases: Vec<LeaseId>,
+        forbidden: Arc<ForbiddenKeys>,
+    ) -> SearchRequest {
+        SearchRequest { renews: true, ..SearchRequest::check(origin, Some(leases), forbidden) }
+    }
 }
 
 /// The result of a search, once all cores have replied.

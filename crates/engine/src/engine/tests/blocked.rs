@@ -65,7 +65,7 @@ fn below(key: &str) -> Arc<ForbiddenKeys> {
 }
 
 #[test]
-fn a_renewal_is_checked_and_answered_while_a_move_waits_for_a_latch() {
+fn a_renewal_is_checked_and_completes_while_a_move_waits_for_a_latch() {
     let mut node = stored(&["n"]);
     node.grant_with_keys(7, 5, &["x"]);
     node.grant_with_keys(8, 5, &["a"]);
@@ -76,7 +76,7 @@ fn a_renewal_is_checked_and_answered_while_a_move_waits_for_a_latch() {
     assert_eq!(node.renew(8), Err(below("b").why.into()));
 }
 
-/// Core 0 searches before it has the range, and core 1 has not given it up when the move is logged.
+/// At one of these steps, core 0 searches before it has the range, and core 1 after giving it up.
 #[test]
 fn a_renewal_finds_a_forbidden_key_at_every_step_of_its_move() {
     for turns in 0..12 {
@@ -135,7 +135,8 @@ fn a_move_whose_latch_was_granted_does_not_give_up() {
     assert_eq!(node.lane_of("x"), 0);
 }
 
-/// The leases 1 and 3 expire with lease 2, and have keys on both sides of the transaction's.
+/// Four leases expire together. The keys of 1 and 4 are latched, and those of 2 and 3 lie on both
+/// sides of them.
 #[test]
 fn blocked_leases_step_aside_for_the_others() {
     let mut node = stored(&["n"]);
