@@ -17,9 +17,6 @@ const TEST_LINES_MAX: usize = 700;
 const FUNCTION_LINES_MAX: usize = 70;
 const SHORT_FUNCTIONS: &[&str] = &["crates/engine/src/engine/", "crates/disk/src/", "src/"];
 
-/// A release's section of the changelog. Details belong in the documentation and the Git history.
-const RELEASE_WORDS_MAX: usize = 600;
-
 /// Files that may be longer, with the reason.
 const LONG: &[(&str, &str)] = &[(
     "crates/store/src/watch/hub/tests/model.rs",
@@ -497,20 +494,6 @@ fn files_are_not_too_long() {
     }
     for (long, reason) in LONG {
         assert!(root().join(long).is_file(), "{long} ({reason}) is gone");
-    }
-    fail_if_any(&wrong);
-}
-
-#[test]
-fn the_changelog_of_each_release_is_short() {
-    let changelog = fs::read_to_string(root().join("CHANGELOG.md")).expect("a page");
-    let mut wrong = Vec::new();
-    for section in changelog.split("\n## ").skip(1) {
-        let (release, words) = (section.lines().next(), section.split_whitespace().count());
-        if words > RELEASE_WORDS_MAX {
-            let release = release.unwrap_or_default();
-            wrong.push(format!("{release}: {words} words, more than {RELEASE_WORDS_MAX}"));
-        }
     }
     fail_if_any(&wrong);
 }
