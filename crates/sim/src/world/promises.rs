@@ -108,6 +108,8 @@ impl World {
             self.elect_best(present.iter().copied().filter(|at| !down.contains(at)))?;
             self.calm_down();
         }
+        // A member that has fallen behind restarts, and then draws a new priority.
+        self.run_until_idle()?;
         self.elect_best(present.iter().copied())?;
         self.run_until_idle()?;
         let leader = self.keep_leader("priorities replace the best leader")?;
