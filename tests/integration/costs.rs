@@ -50,7 +50,13 @@ fn repeated_compares_over_large_values_are_rejected() {
     let port = attack.port();
     (0..10).for_each(|n| put(port, format!("a/{n}"), LARGE_BYTES, 0));
     assert_eq!(error_of(port, "", "Maintenance/Defragment", &pb::DefragmentRequest {}), None);
-    let compare = pb::Compare { key: "a/".into(), range_end: "a0".into(), ..Default::default() };
+    // Each must hold, because a failed compare ends the evaluation.
+    let compare = pb::Compare {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        result: pb::compare::CompareResult::Greater as i32,
+        ..Default::default()
+    };
     let inner = pb::TxnRequest { compare: vec![compare; 60], ..Default::default() };
     let txn = |count| {
         let success = vec![pb::RequestOp { request: Some(Op::RequestTxn(inner.clone())) }; count];
