@@ -270,7 +270,8 @@ impl Coordinator {
         match outcome {
             SearchOutcome::Overtaken => self.begin_search(core, request, fx),
             SearchOutcome::Forbidden => {
-                core.reply_state(origin, Err(request.search.forbidden.why.into()));
+                // The key may have been attached by a write that can still be lost (R1).
+                core.reply_after_writes(origin, Err(request.search.forbidden.why.into()));
             }
             SearchOutcome::Permitted if request.renews => {
                 let ids = request.search.leases.clone().expect("a renewal names its leases");
