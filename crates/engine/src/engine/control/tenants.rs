@@ -6,7 +6,7 @@ use cored_store::auth::ROOT;
 use cored_store::tenants::{Kind, Limit, Tenants};
 
 use crate::engine::core::{Core, LaneState};
-use crate::engine::message::requests::Message;
+use crate::engine::message::{control, requests::Message};
 use crate::engine::turn::Effects;
 
 /// The number of keys that a core counts per turn. The keys under a prefix must be counted when the
@@ -62,13 +62,14 @@ impl Core {
         let Some(index) = self.lanes.iter().position(is_due) else { return };
         self.lanes[index].shard.count_prefixes(COUNTED_KEYS_MAX);
         self.want_turn();
-        if !self.lanes.iter().any(is_due) {
-            self.retry_awaiting_counts(fx);
+        if self.is_leading() && !self.lanes.iter().any(is_due) {
+            self.send_to_all(|| control::Message::Counted, fx);
         }
     }
 
-    /// Starts the writes again that wait for the usage of a prefix. Called when this core has counted
-    /// its keys, and on every tick, because another core may be the last to finish.
+    /// Starts the writes again that wait for the usage of a prefix. Called when a core has counted
+    /// its keys, and when the limits change. A count also ends when a core applies the removal of its
+    /// limit, which no message reports, so every tick calls this too.
     pub fn retry_awaiting_counts(&mut self, fx: &mut Effects) {
         for (origin, request) in std::mem::take(&mut self.awaiting_counts) {
             // Their keys may have moved meanwhile, so the client's core routes them again.

@@ -62,7 +62,10 @@ impl Engine {
         let was_fenced = core.control.alarms.is_fenced();
         core.control.change(control);
         match control {
-            Control::Limits(changes) => core.update_tenants(changes),
+            Control::Limits(changes) => {
+                core.update_tenants(changes);
+                core.retry_awaiting_counts(fx);
+            }
             // The users may have changed, and they inherit the default limits.
             Control::Auth(_) if core.control.limits.has_defaults() => core.update_tenants(&[]),
             Control::LeaseOwner { .. } | Control::Revoke(_) => core.meter_leases(),

@@ -266,6 +266,7 @@ fn on_control(engine: &mut Engine, from: CoreId, message: control::Message, fx: 
             engine.coordinate(|coordinator, core| coordinator.control_applied(core, at, fx))
         }
         Message::Revoked => engine.coordinate(|coordinator, core| coordinator.revoked(core, fx)),
+        Message::Counted => engine.core.retry_awaiting_counts(fx),
         Message::Collected { upto } => {
             engine.coordinate(|coordinator, core| {
                 coordinator.compaction.collected(core, from, upto, fx)

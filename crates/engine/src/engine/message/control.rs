@@ -10,6 +10,8 @@ pub enum Message {
     Applied { at: Position },
     /// To the coordinator: the watermark has passed all records of the running lease revocation.
     Revoked,
+    /// The sender has counted its keys under the limited prefixes, so their usage may now be known.
+    Counted,
     /// The sender has collected garbage up to this revision, except what pinned reads still need.
     Collected { upto: Revision },
 }
