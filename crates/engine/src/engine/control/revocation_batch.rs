@@ -150,7 +150,11 @@ impl RevocationBatch {
         let want = Want::KeysOf(self.ids(), self.limit);
         let mut spans = BTreeSet::new();
         for lease in &mut self.leases {
-            lease.spans = spans_of(&std::mem::take(&mut lease.keys), &core.control.map);
+            lease.spans = spans_of(
+                &std::mem::take(&mut lease.keys),
+                &core.control.map,
+                core.limits.lease_batch_keys,
+            );
             spans.extend(lease.spans.iter().cloned());
         }
         for span in spans {
@@ -311,28 +315,47 @@ fn key_limit(core: &Core) -> KeyLimit {
     }
 }
 
-/// The ranges that latch one lease's `keys`, which are sorted. Each range of the map that contains any
-/// of the keys gets one *span*, from the lowest such key to the highest.
+/// The ranges, called *spans*, that latch one lease's `keys`, which are sorted.
 ///
-/// Latching each key would cost too much for a large lease. One span for the whole batch would cover
-/// the keys of the tenants in between, whose transactions would then block it.
-fn spans_of(mut keys: &[Bytes], map: &RangeMap) -> Vec<KeyRange> {
+/// A span over all of them would cover the keys of other tenants in between. Their transactions would
+/// then delay the revocation, and their writes would queue behind it. So each key has its own span, up
+/// to `spans_max`. Beyond that, latching each would cost too much, and neighbours share a span if they
+/// have a long common prefix. No span crosses a boundary of the range map.
+fn spans_of(keys: &[Bytes], map: &RangeMap, spans_max: usize) -> Vec<KeyRange> {
+    // For each key but the first: the length of its common prefix with the key before, and its index.
+    let mut gaps = Vec::with_capacity(keys.len());
+    for index in 1..keys.len() {
+        let bytes = keys[index - 1].iter().zip(&keys[index]).take(SPAN_KEY_BYTES_MAX);
+        gaps.push((bytes.take_while(|(a, b)| a == b).count(), index));
+    }
+    if gaps.len() >= spans_max {
+        gaps.select_nth_unstable(spans_max - 1);
+        gaps.truncate(spans_max - 1);
+    }
+    let ends: BTreeSet<usize> = gaps.iter().map(|(_, index)| *index).collect();
     let mut spans = Vec::new();
-    while let Some(first) = keys.first() {
-        let owned = map.slot_containing(first);
-        let (inside, after) = keys.split_at(keys.partition_point(|key| owned.contains(key)));
-        keys = after;
-        let last = &inside[inside.len() - 1];
-        let mut span = if last.len() <= SPAN_KEY_BYTES_MAX {
-            KeyRange::single(last)
-        } else {
-            let prefix = &last[..SPAN_KEY_BYTES_MAX];
-            KeyRange::from_request(prefix, &prefix_end(prefix))
-        };
-        span.start = first[..first.len().min(SPAN_KEY_BYTES_MAX)].to_vec();
+    let mut start = 0;
+    while start < keys.len() {
+        let end = ends.range(start + 1..).next().copied().unwrap_or(keys.len());
+        let owned = map.slot_containing(&keys[start]);
+        let count = keys[start..end].partition_point(|key| owned.contains(key));
+        let span = span_between(&keys[start], &keys[start + count - 1]);
         spans.push(span.intersect(&owned).expect("both contain the keys"));
+        start += count;
     }
     spans
+}
+
+/// A range with short bounds that contains `first` and `last`.
+fn span_between(first: &[u8], last: &[u8]) -> KeyRange {
+    let mut span = if last.len() <= SPAN_KEY_BYTES_MAX {
+        KeyRange::single(last)
+    } else {
+        let prefix = &last[..SPAN_KEY_BYTES_MAX];
+        KeyRange::from_request(prefix, &prefix_end(prefix))
+    };
+    span.start = first[..first.len().min(SPAN_KEY_BYTES_MAX)].to_vec();
+    span
 }
 
 /// Logs the deletion of `keys` in a revision of its own. If `ends` names a lease, the same record
@@ -357,11 +380,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn spans_omit_the_prefixes_between_those_of_a_lease() {
+        let map = RangeMap::new(1, vec![(Bytes::new(), LaneId(0))]);
+        let keys = ["t/a/1", "t/a/2", "t/a/3", "t/z/1", "t/z/2"].map(Bytes::from);
+        assert_eq!(spans_of(&keys, &map, 5), keys.clone().map(|key| KeyRange::single(&key)));
+        let expected = [span_between(b"t/a/1", b"t/a/3"), span_between(b"t/z/1", b"t/z/2")];
+        assert_eq!(spans_of(&keys, &map, 2), expected);
+    }
+
+    #[test]
     fn spans_cover_long_keys_within_their_shards() {
         let key = |byte: u8, last: u8| Bytes::from([vec![byte; 1000], vec![last]].concat());
         let map = RangeMap::new(1, vec![(Bytes::new(), LaneId(0)), (key(b'm', 5), LaneId(1))]);
         let keys = [key(b'a', 0), key(b'm', 4), key(b'm', 5), key(0xff, 0)];
-        let spans = spans_of(&keys, &map);
+        let spans = spans_of(&keys, &map, 1);
         assert_eq!(spans.len(), 2);
         assert_eq!(spans[0].start.len(), SPAN_KEY_BYTES_MAX);
         for (lane, (span, keys)) in (0..).zip(spans.iter().zip(keys.chunks(2))) {

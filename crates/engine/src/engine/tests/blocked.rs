@@ -174,6 +174,18 @@ fn blocked_leases_step_aside_for_the_others() {
 }
 
 #[test]
+fn a_revocation_latches_no_keys_between_those_of_its_lease() {
+    let mut node = stored(&["n"]);
+    node.grant_with_keys(7, 600, &["a", "lz"]);
+    node.grant_with_keys(9, 600, &["b", "k"]);
+    node.send_slow_transaction();
+    node.send_revoke(7, Arc::default());
+    node.put(0, "c", "not behind the waiting revocation");
+    let revoke = node.send_revoke(9, Arc::default());
+    assert!(node.replies[&revoke].is_ok() && node.has_lease(7));
+}
+
+#[test]
 fn a_blocked_lease_is_revoked_although_its_key_is_never_unlatched() {
     let mut node = stored(&["n"]);
     node.grant_with_keys(7, 600, &["l", "n1"]);
