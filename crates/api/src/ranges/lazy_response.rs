@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use cored_engine::request::{LargeRange, RangeReply};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::sizes::MESSAGE_BYTES_MAX;
-use cored_store::work::Meter;
+use cored_store::work::{BYTES_PER_KEY, Meter};
 use futures_lite::stream;
 use prost::encoding::{WireType, encode_varint};
 
@@ -52,6 +52,13 @@ enum Part {
     Bytes(Bytes),
     /// A range's rows, to be encoded with this field key, and what they are charged to.
     Rows(u8, LargeRange, Option<Rc<Meter>>),
+}
+
+/// Returns the limit on the bytes of rows that are read for one transaction or write. Without it, a
+/// small request could have the whole store read once for each of its operations. Small in tests.
+pub(crate) fn read_meter() -> Rc<Meter> {
+    let bytes_max = if cfg!(test) { 128 << 20 } else { MESSAGE_BYTES_MAX };
+    Rc::new(Meter::new(bytes_max / BYTES_PER_KEY))
 }
 
 impl Parts {

@@ -7,6 +7,7 @@
 //! This file only fetches rows. As for all transactions, [`txn`] evaluates the compares and picks
 //! the branch.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use cored_engine::order::Pin;
@@ -15,11 +16,12 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::txn::{self, TxnError, Verdict, Verdicts, cost};
 use cored_store::types::Revision;
+use cored_store::work::Meter;
 use pb::request_op::Request as Op;
 use prost::Message;
 
 use crate::ranges::large::{Response, Rows, range_response};
-use crate::ranges::lazy_response::{Parts, RESPONSE_RANGE};
+use crate::ranges::lazy_response::{Parts, RESPONSE_RANGE, read_meter};
 use crate::shares::memory::Reservation;
 use crate::status::Status;
 use crate::{Api, encode};
@@ -48,6 +50,8 @@ struct PinnedRevision {
     revision: Revision,
     pin: Pin,
     permit: Permit,
+    /// Limits what all compares and ranges read together.
+    meter: Rc<Meter>,
 }
 
 impl Api {
@@ -63,8 +67,13 @@ impl Api {
             let current = if serializable { Request::Watermark } else { Request::ReadIndex };
             let revision = self.queue.call(permit, current).await?.revision;
             if let Some(pin) = self.settings.pins.pin(revision)
-                && let Some(parts) =
-                    self.read_at(&PinnedRevision { revision, pin, permit }, txn, &mut held).await?
+                && let Some(parts) = self
+                    .read_at(
+                        &PinnedRevision { revision, pin, permit, meter: read_meter() },
+                        txn,
+                        &mut held,
+                    )
+                    .await?
             {
                 break parts;
             }
@@ -112,10 +121,10 @@ impl Api {
                 RangeResult::Whole(RangeReply { count, .. }) => {
                     let rows =
                         LargeRange { request: Arc::new(range.clone()), pin, count: Some(count) };
-                    Parts::range(&self.queue, header, rows, None, held).await?
+                    Parts::range(&self.queue, header, rows, Some(&at.meter), held).await?
                 }
                 RangeResult::Large(rows) => {
-                    Parts::range(&self.queue, header, rows, None, held).await?
+                    Parts::range(&self.queue, header, rows, Some(&at.meter), held).await?
                 }
             };
             parts.add_operation(RESPONSE_RANGE, response);
@@ -157,7 +166,8 @@ impl Api {
         let mut verdict = Verdict::default();
         let mut add = |kvs: &[u8]| {
             let rows = pb::RangeResponse::decode(kvs).expect("encoded by a shard of this member");
-            rows.kvs.iter().all(|kv| verdict.add(compare, &txn::version_of(kv)))
+            at.meter.bytes(kvs.len())
+                && rows.kvs.iter().all(|kv| verdict.add(compare, &txn::version_of(kv)))
         };
         match self.range_at(at, &range, held).await? {
             None => return Ok(None),
@@ -167,6 +177,9 @@ impl Api {
                 while rows.next().await?.is_some_and(|kvs| add(&kvs)) {}
                 *held = rows.into_held();
             }
+        }
+        if at.meter.is_exhausted() {
+            return Err(Error::from(TxnError::TooMuchWork).into());
         }
         Ok(Some(verdict))
     }

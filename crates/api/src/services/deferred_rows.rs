@@ -26,25 +26,21 @@ use bytes::Bytes;
 use cored_engine::order::Pin;
 use cored_engine::request::{LargeRange, Reply, Request};
 use cored_proto::etcdserverpb as pb;
-use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_store::auth::Permit;
 use cored_store::txn::{self, WriteSet, has_written};
 use cored_store::types::{KeyRange, Revision};
-use cored_store::work::{BYTES_PER_KEY, Meter};
+use cored_store::work::Meter;
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 
 use crate::auth::authorize::Credential;
 use crate::ranges::large::{KVS, Response};
 use crate::ranges::lazy_response::{
-    PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
+    PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN, read_meter,
 };
 use crate::shares::memory::Reservation;
 use crate::status::{Code, PIN_REVOKED, Status};
 use crate::{Api, encode};
-
-/// Limit on the bytes of rows that are read for one write. Small in tests.
-const READ_BYTES_MAX: usize = if cfg!(test) { 128 << 20 } else { MESSAGE_BYTES_MAX };
 
 /// Adds the deferred rows to a write's response.
 struct ResponseBuilder<'a> {
@@ -54,7 +50,7 @@ struct ResponseBuilder<'a> {
     after: Pin,
     /// Keys written by the operations processed so far.
     written: WriteSet,
-    /// Enforces [`READ_BYTES_MAX`].
+    /// Limits the bytes of rows that are read; see [`read_meter`].
     meter: Rc<Meter>,
     held: Reservation,
 }
@@ -228,7 +224,7 @@ impl ResponseBuilder<'_> {
         let before = if has_written { after.prev() } else { after };
         let before = Self::pin(api, before)?;
         let after = Self::pin(api, after)?;
-        let meter = Rc::new(Meter::new(READ_BYTES_MAX / BYTES_PER_KEY));
+        let meter = read_meter();
         Ok(ResponseBuilder { api, before, after, written: WriteSet::default(), meter, held })
     }
 

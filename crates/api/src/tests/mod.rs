@@ -3,6 +3,7 @@ mod keepalives;
 pub(crate) mod memory;
 mod model;
 mod moves;
+mod read_limits;
 mod ttls;
 
 use std::collections::HashMap;
