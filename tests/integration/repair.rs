@@ -329,6 +329,25 @@ fn recover_names_the_best_survivor_and_asks_before_it_acts() {
 }
 
 #[test]
+fn recover_does_not_prefer_an_empty_cluster_that_was_founded_with_the_same_flags() {
+    let mut cluster = Cluster::start_many(3, |_| Vec::new());
+    let ports = cluster.ports();
+    Http::connect(ports[0]).put("only", "at m0").expect("a response").expect("written");
+    cluster.wait_equal_among(&[0, 1, 2]);
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    for at in [1, 2] {
+        std::fs::remove_dir_all(cluster.members[at].place.data()).expect("removed");
+        cluster.restart(at);
+    }
+    cluster.leader(&[1, 2]);
+    Http::connect(ports[1]).put("other", "history").expect("a response").expect("written");
+    (1..3).for_each(|at| cluster.members[at].process.kill());
+    let [old, new] = [0, 1].map(|at| cluster.members[at].place.data().display().to_string());
+    let error = ctl::run(&ports, &["recover", "--yes", &old, &new]).expect_err("it names none");
+    assert!(error.contains("different incarnation IDs"), "{error}");
+}
+
+#[test]
 fn a_recovery_by_root_keeps_the_leases_and_the_owner_of_the_files() {
     const USER: u32 = 4321;
     let mut server = Server::start();

@@ -77,7 +77,11 @@ impl Recover {
         {
             return Err(Failure::Rejected("these directories belong to different clusters".into()));
         }
-        // One that an earlier run has chosen stays chosen.
+        // One that an earlier run has chosen has an incarnation of its own, and stays chosen.
+        let unchosen = survivors.iter().map(|(_, it)| it).filter(|it| it.members.members.len() > 1);
+        ensure_one_history(
+            unchosen.map(|it| (it.identity().name.clone(), it.members.incarnation)),
+        )?;
         let rank = |(_, it): &(_, Survivor)| (it.members.members.len() == 1, it.history_end());
         let ends: Vec<_> = survivors.iter().map(|(_, it)| it.history_end()).collect();
         let (path, best) = survivors.into_iter().max_by_key(rank).expect("there is a directory");
@@ -136,6 +140,21 @@ fn raise_revision(context: &Context, survivor: Survivor) -> Outcome {
         )),
         None => context.out.line("This is a standby, so it keeps the revisions of its source."),
     }
+}
+
+/// Fails if the survivors, given by name and incarnation ID (0 if unknown), belong to different
+/// incarnations. Members that have lost their disks may have founded an empty cluster with the same
+/// ID. That cluster has the later epoch, but none of the data.
+fn ensure_one_history(survivors: impl IntoIterator<Item = (String, u64)>) -> Outcome {
+    let known: Vec<_> = survivors.into_iter().filter(|(_, id)| *id != 0).collect();
+    if known.iter().all(|(_, id)| *id == known[0].1) {
+        return Ok(());
+    }
+    let names: Vec<_> = known.iter().map(|(name, id)| format!("{name} has {id:x}")).collect();
+    Err(Failure::Rejected(format!(
+        "the survivors cannot be compared, because they have different incarnation IDs: {}. Some of them have started a new cluster with the same flags. Pass only those with the history that you want to keep",
+        names.join(", ")
+    )))
 }
 
 fn possible_loss(revision: i64) -> String {
@@ -198,6 +217,7 @@ async fn compare_running(context: &Context) -> Outcome {
     // The survivors that have not said how much they have. Any of them may be the best.
     let mut unknown = Vec::new();
     let mut running = BTreeSet::new();
+    let mut incarnations = Vec::new();
     for result in &seen {
         if !result.has_no_quorum() {
             out.line(result)?;
@@ -212,6 +232,7 @@ async fn compare_running(context: &Context) -> Outcome {
         if running.insert(header.member_id) {
             let member = members.iter().find(|it| it.id == header.member_id);
             let name = member.map_or_else(|| result.url.clone(), label);
+            incarnations.push((name.clone(), status.cored_incarnation));
             if let Some(end) = history_end(&status) {
                 out.line(format_args!("{name} has no leader, and {}", describe_end(end)))?;
                 survivors.push((end, name));
@@ -226,6 +247,7 @@ async fn compare_running(context: &Context) -> Outcome {
         );
         return Err(Failure::new(Code::BadConnection, text));
     }
+    ensure_one_history(incarnations)?;
     ensure_unheard(&client, &members, &running).await?;
     let voters: BTreeSet<u64> =
         members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();

@@ -174,16 +174,20 @@ async fn most_applied(client: &Client) -> Option<&String> {
     let applied = async |endpoint| {
         let member = client.only(String::as_str(endpoint));
         let status = tokio::time::timeout(settings.dial_timeout, member.call(&StatusRequest {}));
-        Some((status.await.ok()?.ok()?.header?, endpoint))
+        let status = status.await.ok()?.ok()?;
+        Some((status.header?, status.cored_incarnation, endpoint))
     };
     let mut found: Vec<_> =
         all(settings.endpoints.iter().map(applied)).await.into_iter().flatten().collect();
-    // A command uses the cluster of its first endpoint that responds.
-    let cluster_id = found.first()?.0.cluster_id;
-    found.retain(|(header, _)| header.cluster_id == cluster_id);
+    // A command uses the cluster of its first endpoint that responds. Another incarnation has the
+    // same cluster ID, and its terms say nothing about this one's data.
+    let (first, first_incarnation, _) = *found.first()?;
+    found.retain(|(header, incarnation, _)| {
+        header.cluster_id == first.cluster_id && *incarnation == first_incarnation
+    });
     let best =
-        found.into_iter().rev().max_by_key(|(header, _)| (header.raft_term, header.revision));
-    best.map(|(_, endpoint)| endpoint)
+        found.into_iter().rev().max_by_key(|(header, ..)| (header.raft_term, header.revision));
+    best.map(|(.., endpoint)| endpoint)
 }
 
 /// Creates a data directory from a backup.
