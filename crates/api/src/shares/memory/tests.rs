@@ -64,8 +64,8 @@ fn a_renewal_does_not_wait_for_the_memory_that_others_hold() {
     let mut memory = memory(800);
     memory.others = None;
     let hog = memory.account();
-    let mut unread = poll(&mut reserve(&hog, true, 1)).expect("memory is available");
-    unread.resize(100 * UNIT);
+    let holder = hog.0.as_ref().expect("it is limited");
+    let _unread = [Class::Response, Class::Local].map(|class| holder.charge(class, 800 * UNIT));
     let account = memory.account();
     assert!(poll(&mut reserve(&account, true, 10)).is_none(), "the pool is exhausted");
     let mut renewal: PendingReservation =
