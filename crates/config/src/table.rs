@@ -88,8 +88,7 @@ pub const FLAGS: &[Flag] = &[
         Form::Number,
         "Maximum size in bytes of keys, values and their history. Beyond it, the NOSPACE alarm is raised\n\
          and writes are rejected. 0 means a quarter of the data directory's file system, and at least\n\
-         2 GiB. A negative value disables the quota. In a cluster, the alarm is raised only at a size\n\
-         that reaches the quotas of a majority of the voters.",
+         2 GiB. A negative value disables the quota. In a cluster, a majority's quota raises the alarm.",
     ),
     etcd(
         MEMBER,
