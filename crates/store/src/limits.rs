@@ -43,7 +43,7 @@ pub struct Limits {
     /// Soft limit on the total size of the keys of one lease that one operation deletes.
     pub lease_key_bytes: usize,
     /// Soft limit on the keys per shard in one batch of lease revocations. A batch stops after the
-    /// lease that reaches it.
+    /// lease that reaches it. Also the number of ranges in which a larger lease's keys are latched.
     pub lease_batch_keys: usize,
     /// Soft limit on the bytes of records that a follower applies in one turn.
     pub apply_bytes: usize,
