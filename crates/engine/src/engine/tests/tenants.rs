@@ -148,7 +148,7 @@ fn count_accepted(node: &mut Node, request: impl Fn(usize) -> Request) -> usize 
     node.settle();
     node.tick(100);
     let results = sent.iter().map(|id| node.replies[id].clone().map(drop));
-    results.filter(|result| !is_full(result.clone())).inspect(|it| assert_eq!(*it, Ok(()))).count()
+    results.filter(|result| !is_full(*result)).inspect(|it| assert_eq!(*it, Ok(()))).count()
 }
 
 #[test]
