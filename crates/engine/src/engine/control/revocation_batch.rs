@@ -143,20 +143,23 @@ impl RevocationBatch {
         self.steps = ClaimStep::for_all(core, &Claim::default(), &want);
     }
 
-    /// Starts the round that latches the listed keys, in ascending key order (R9).
+    /// Starts the round that latches the listed keys.
     pub fn start_latching_keys(&mut self, core: &Core) {
+        for lease in &mut self.leases {
+            let keys = std::mem::take(&mut lease.keys);
+            lease.spans = spans_of(&keys, &core.control.map, core.limits.lease_batch_keys);
+        }
+        self.start_latching_spans(core);
+    }
+
+    /// The claims follow each other in ascending key order (R9).
+    fn start_latching_spans(&mut self, core: &Core) {
         self.round = Round::Keys;
         self.listed = self.leases.len();
+        self.steps.clear();
         let want = Want::KeysOf(self.ids(), self.limit);
-        let mut spans = BTreeSet::new();
-        for lease in &mut self.leases {
-            lease.spans = spans_of(
-                &std::mem::take(&mut lease.keys),
-                &core.control.map,
-                core.limits.lease_batch_keys,
-            );
-            spans.extend(lease.spans.iter().cloned());
-        }
+        let spans: BTreeSet<KeyRange> =
+            self.leases.iter().flat_map(|lease| lease.spans.iter().cloned()).collect();
         for span in spans {
             let lane = core.control.map.lane_of(&span.start);
             match self.steps.back_mut() {
@@ -217,20 +220,26 @@ impl RevocationBatch {
         self.claims.claim(core, ClaimStep { want: Want::Latches, ..blocked }, fx);
         for lease in &mut self.leases {
             lease.keys = Vec::new();
-            lease.has_more = false;
         }
     }
 
-    /// Restarts a parked batch whose claim is granted. It already holds every latch up to that claim,
-    /// so it gets further than before. The exception is a range that has moved meanwhile: its new
-    /// shard may not have the leases latched, so the batch then starts without any latch.
+    /// Restarts the round of a parked batch whose claim is granted. It already holds every latch up to
+    /// that claim, so it gets further than before. It must repeat the same claims: other spans could
+    /// make it wait for a key below one that it holds, and deadlock with a transaction.
+    ///
+    /// If a range has moved meanwhile, its new shard may not have the leases latched. The batch then
+    /// starts again without any latch.
     pub fn resume(mut self, core: &mut Core, fx: &mut Effects) -> RevocationBatch {
         if self.map_version != core.control.map.version() {
             probe("a range moves while a revocation waits");
             let revocations = self.release(core, fx);
             return RevocationBatch::new(core, revocations);
         }
-        self.start_latching_leases(core);
+        match self.round {
+            Round::Leases => self.start_latching_leases(core),
+            Round::Query => unreachable!("this round latches nothing"),
+            Round::Keys => self.start_latching_spans(core),
+        }
         self
     }
 
