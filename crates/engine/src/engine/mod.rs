@@ -559,7 +559,6 @@ impl Engine {
             coordinator.continue_large_revisions(&mut self.core, fx);
             coordinator.revoke_leases(&mut self.core, fx);
             coordinator.members.proceed(&mut self.core, fx);
-            coordinator.moves.check_deadline(&mut self.core, fx);
             coordinator.balance(&mut self.core, fx);
             coordinator.checkpoint.begin_if_urgent(&mut self.core, fx);
         }

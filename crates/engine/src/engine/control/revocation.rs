@@ -105,6 +105,11 @@ impl LeaseRevocations {
         self.running.is_none() && self.parked.is_none()
     }
 
+    /// Whether the parked batch has the latch that it has waited for.
+    pub fn can_resume(&self) -> bool {
+        self.parked.as_ref().is_some_and(|parked| parked.is_granted)
+    }
+
     /// Drops all expiry times, pending revocations and their clients when the epoch ends.
     pub fn leave(&mut self) {
         *self = LeaseRevocations { expired: self.expired, ..LeaseRevocations::default() };
@@ -157,7 +162,7 @@ impl LeaseRevocations {
         }
         if self.has_shared_batch() || self.has_oldest() {
             let is_paused = core.is_stopping() || core.order.usage().memory.holds_deletions();
-            self.is_under_way = !is_paused || self.parked.as_ref().is_some_and(|it| it.is_granted);
+            self.is_under_way = !is_paused || self.can_resume();
         }
         self.is_under_way
     }
@@ -176,10 +181,7 @@ impl LeaseRevocations {
 
     /// Whether the oldest blocked lease can start or continue its own batch.
     fn has_oldest(&self) -> bool {
-        match &self.parked {
-            Some(parked) => parked.is_granted,
-            None => !self.blocked.is_empty(),
-        }
+        self.can_resume() || (self.parked.is_none() && !self.blocked.is_empty())
     }
 
     /// Starts the next batch.

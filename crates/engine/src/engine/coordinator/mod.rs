@@ -350,7 +350,14 @@ impl Coordinator {
     fn begin_waiting_move(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.operations.running == 0 {
             self.moves.begin(core, fx);
+            self.check_move_deadline(core, fx);
         }
+    }
+
+    /// A parked revocation holds latches, and cannot resume while a move runs. A move that waits may be
+    /// waiting for those latches, so it then gives up immediately.
+    fn check_move_deadline(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.moves.check_deadline(core, self.leases.ends.can_resume(), fx);
     }
 
     /// Starts revoking expired and client-revoked leases, unless that is already under way.
@@ -454,10 +461,11 @@ impl Coordinator {
         }
     }
 
-    /// Starts the balancer's next move, if one is due and this member can afford it. A move seals a
-    /// layer, which reads consult until a checkpoint has replaced it. For a moment, it can also
-    /// double the memory of the lease index.
+    /// Ends a move that must give up. Starts the balancer's next move, if one is due and this member can
+    /// afford it. A move seals a layer, which reads consult until a checkpoint has replaced it. For a
+    /// moment, it can also double the memory of the lease index.
     pub(super) fn balance(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.check_move_deadline(core, fx);
         let memory = &core.order.usage().memory;
         let can_afford = self.checkpoint.sealed_layers() < SEALED_LAYERS_MAX
             && memory.leased_bytes() <= memory.unused_bytes();

@@ -154,11 +154,11 @@ impl RangeMoves {
         core.send(core.core_of(from), claim, fx);
     }
 
-    /// Withdraws the claim of a move that has waited too long for its latch. The shard decides whether
-    /// the move goes on, because it may have granted the claim already.
-    pub fn check_deadline(&mut self, core: &mut Core, fx: &mut Effects) {
+    /// Withdraws the claim of a move that has waited too long for its latch, or that `must_yield`. The
+    /// shard decides whether the move goes on, because it may have granted the claim already.
+    pub fn check_deadline(&mut self, core: &mut Core, must_yield: bool, fx: &mut Effects) {
         if let Some(PlannedMove { range_move, op: Some(op), gives_up_ms }) = &mut self.current
-            && gives_up_ms.is_some_and(|at_ms| core.now_ms() >= at_ms)
+            && gives_up_ms.is_some_and(|at_ms| must_yield || core.now_ms() >= at_ms)
         {
             *gives_up_ms = None;
             let lane = range_move.from;

@@ -186,6 +186,18 @@ fn a_revocation_latches_no_keys_between_those_of_its_lease() {
 }
 
 #[test]
+fn a_move_gives_way_to_a_revocation_that_has_waited_for_the_same_latch() {
+    let mut node = stored(&["n"]);
+    node.grant_with_keys(7, 600, &["n1"]);
+    let txn = node.send_slow_transaction();
+    let revoke = node.send_revoke(7, Arc::default());
+    node.move_range("n", None, 0);
+    node.settle();
+    node.resume(txn);
+    assert!(node.replies[&revoke].is_ok(), "no time has passed");
+}
+
+#[test]
 fn a_blocked_lease_is_revoked_although_its_key_is_never_unlatched() {
     let mut node = stored(&["n"]);
     node.grant_with_keys(7, 600, &["l", "n1"]);
