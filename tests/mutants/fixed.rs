@@ -94,7 +94,7 @@ pub const CLUSTER: &[Mutant] = &[
         name: "a member ignores the term of a copied checkpoint",
         rule: "R16",
         file: "crates/engine/src/replay/recovery.rs",
-        replace: "recovered.raise_term(checkpoint.term);",
+        replace: "recovered.adopt_term(checkpoint.term);",
         with: "",
     },
     Mutant {

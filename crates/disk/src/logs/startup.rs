@@ -78,12 +78,13 @@ impl<L: LogDirectory> Startup<'_, L> {
         let synced = self.fs.sync_directory(self.path);
         synced.map_err(|source| Error::Directory { path: self.path.to_owned(), source })?;
         check_generation(self.directory, self.identity)?;
-        if self.identity.logs.is_empty() {
+        let logs = if self.identity.logs.is_empty() {
             let logs = self.read(0..self.cores)?;
             self.switch(Identity { logs: 0..self.cores, ..self.identity.clone() })?;
-            return Ok(logs);
-        }
-        let logs = self.read(self.identity.logs.clone())?;
+            logs
+        } else {
+            self.read(self.identity.logs.clone())?
+        };
         let mut lanes = logs.recovery.lanes.iter();
         if logs.open.len() == usize::from(self.cores) && !lanes.any(RecoveredLane::needs_rewrite) {
             return Ok(logs);

@@ -145,6 +145,8 @@ pub struct RecoveredLane {
     commit: u64,
     /// The highest watermark in any record.
     watermark: Option<Position>,
+    /// Whether only the checkpoint has the lane's term; see [`RecoveredLane::adopt_term`].
+    has_unlogged_term: bool,
     cut: Cut,
     /// The last logged entry that the checkpoint covers, that is, at or below the cut. `None` if
     /// the log has no such entry, for instance because its earlier segments were recycled.
@@ -219,9 +221,10 @@ impl RecoveredLane {
 
     /// Whether the log ends before the cut, or has an entry with a different term at the cut. Both
     /// can happen with a checkpoint copied from another member. The log then has no committed entry
-    /// after the cut, so the lane restarts empty from the cut, in a new log (R16).
+    /// after the cut, so the lane restarts empty from the cut, in a new log (R16). A term that the log
+    /// lacks needs a new log too.
     pub fn needs_rewrite(&self) -> bool {
-        self.last_covered.is_some_and(|last| last != self.cut)
+        self.has_unlogged_term || self.last_covered.is_some_and(|last| last != self.cut)
     }
 
     /// Fails if the log's entry at the cut has a different term than the checkpoint says. Called
@@ -278,6 +281,13 @@ impl RecoveredLane {
 
     pub fn term(&self) -> u64 {
         self.state.term.max(self.entries.back().map_or(self.cut.term, |last| last.term))
+    }
+
+    /// Raises the term to that of the checkpoint. If that is news to the lane, it must be logged before
+    /// the member acts in it, because the next checkpoint can be a copy with a lower term.
+    pub fn adopt_term(&mut self, term: u64) {
+        self.has_unlogged_term |= term > self.term();
+        self.raise_term(term);
     }
 
     /// Raises the term as if learned from another member, and clears the vote.

@@ -150,7 +150,7 @@ impl Recovery {
             recovered.finish().map_err(|source| RecoverError::Lane { lane, source })?;
             // A copied checkpoint has entries that a later term than their own may have committed.
             // A leader of a term in between can lack them, so this member must reject it (R16).
-            recovered.raise_term(checkpoint.term);
+            recovered.adopt_term(checkpoint.term);
             for (index, logged) in validate(lane, recovered)? {
                 if index <= recovered.committed()
                     && members.as_ref().is_none_or(|latest| latest.version < logged.version)

@@ -120,6 +120,7 @@ fn a_member_that_has_copied_a_checkpoint_rejects_a_leader_that_lacks_its_entries
     let copy = Manifest::decode(&manifest.encode()).expect("a manifest");
     let state = CheckpointState::of(&copy).expect("valid records");
     let mut lanes = recover(vec![Vec::new()], &state).expect("empty logs").lanes;
+    assert!(lanes[0].needs_rewrite(), "the next checkpoint may have a lower term");
     let voters = Voters::from(&three());
     let mut group = Group::new(LaneId(0), 1, &voters, lanes.remove(0), &Limits::SMALL);
     assert_eq!(group.step(barrier(6, 3)), Ok(()));
