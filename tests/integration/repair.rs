@@ -253,9 +253,13 @@ fn a_learner_stays_a_learner_when_replaced_and_is_no_part_of_a_majority() {
     cluster.restart(3);
     cluster.wait_ready(3);
     (1..3).for_each(|at| cluster.members[at].process.kill());
-    wait_until("there is no leader", || cluster.status(0)["leader"].is_null());
-    let text = ctl::run(&[ports[0], cluster.ports()[3]], &["--command-timeout=2s", "recover"]);
-    assert!(text.as_ref().is_ok_and(|it| it.contains("The best survivor is")), "{text:?}");
+    // Each survivor reports its history only once it has noticed that the leader is gone.
+    wait_until("a survivor is named", || {
+        let text = ctl::run(&[ports[0], cluster.ports()[3]], &["--command-timeout=2s", "recover"]);
+        let text = text.unwrap_or_default();
+        assert!(!text.contains("A majority is running"), "{text}");
+        text.contains("The best survivor is")
+    });
 }
 
 #[test]
@@ -270,7 +274,7 @@ fn recover_names_the_best_survivor_and_asks_before_it_acts() {
         Http::connect(ports[1]).put("only", "at m1").expect("a response").expect("written");
     cluster.wait_equal_among(&[1, 2, 3, 4]);
     (2..5).for_each(|at| cluster.members[at].process.kill());
-    wait_until("there is no leader", || cluster.status(1)["leader"].is_null());
+    wait_until("there is no leader", || cluster.status(1)["coredHistoryEnd"].is_object());
     let text = ctl::run(&ports[1..2], &["recover"]).expect("advice");
     assert!(
         text.contains("The best survivor is m1")
@@ -339,7 +343,7 @@ fn recover_does_not_prefer_an_empty_cluster_that_was_founded_with_the_same_flags
         std::fs::remove_dir_all(cluster.members[at].place.data()).expect("removed");
         cluster.restart(at);
     }
-    cluster.leader(&[1, 2]);
+    (1..3).for_each(|at| cluster.wait_ready(at));
     Http::connect(ports[1]).put("other", "history").expect("a response").expect("written");
     (1..3).for_each(|at| cluster.members[at].process.kill());
     let [old, new] = [0, 1].map(|at| cluster.members[at].place.data().display().to_string());
