@@ -21,6 +21,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Waker;
 
+/// However much memory is unused, a connection takes no spare memory for its unread responses once it
+/// holds this much.
+pub const UNREAD_BYTES_MAX: usize = 64 << 20;
+
 /// What all cores together have not published is at most this fraction (1/n) of a budget.
 const UNPUBLISHED_SHARE: usize = 16;
 

@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use super::round_robin::ClientId;
-use crate::pool::{Account, Charge};
+use crate::pool::{Account, Charge, UNREAD_BYTES_MAX};
 use crate::types::KeyRange;
 
 /// The memory of a watcher, without its keys.
@@ -67,7 +67,10 @@ impl Outflow {
     pub(super) fn limit(&self) -> usize {
         let taken_bytes = self.unread_bytes.saturating_sub(self.allowed_bytes);
         let spare_bytes = match &self.charge {
-            Some(charge) => charge.account().spare() + taken_bytes,
+            Some(charge) => {
+                let account = charge.account();
+                account.spare().min(UNREAD_BYTES_MAX.saturating_sub(account.held())) + taken_bytes
+            }
             None => usize::MAX,
         };
         self.allowed_bytes + self.window_bytes.min(spare_bytes)
@@ -122,5 +125,25 @@ impl Outflow {
         if let Some(charge) = &mut self.charge {
             charge.set(self.watchers_bytes + self.unread_bytes);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pool::{Budget, Pool};
+
+    #[test]
+    fn unread_streams_hold_a_bounded_amount_however_much_is_spare() {
+        let account = Rc::new(Pool::new(&Budget::new(16 << 30, 1)).account(1));
+        let mut streams = Vec::new();
+        for _ in 0..1000 {
+            let mut outflow = Outflow::new(Connection::new(1, 1, Some(Rc::clone(&account))), 1000);
+            outflow.sent(0, 1 << 20);
+            assert!(outflow.is_open());
+            outflow.add(outflow.room());
+            streams.push(outflow);
+        }
+        assert!(account.held() <= UNREAD_BYTES_MAX + 1000 * streams.len());
     }
 }

@@ -97,11 +97,14 @@ impl Transfer {
         let is_fragment = message.end_sub.is_some();
         let message_bytes = self.header.len(self.watch_id, is_fragment, message.events_bytes);
         let offset = message.sent_bytes;
-        let mut out = BytesMut::with_capacity(room.min(message_bytes - offset));
+        let mut out = BytesMut::new();
         if offset == 0 {
             self.header.begin(self.watch_id, is_fragment, &mut out);
         }
         let header_bytes = out.len();
+        // The part is charged for its length, so its buffer must not be much larger.
+        let read_bytes: usize = events.iter().map(Event::bytes).sum();
+        out.reserve(room.min(read_bytes).min(message_bytes - offset));
         let mut next_sub = rest;
         for event in events.iter().take_while(|it| message.end_sub.is_none_or(|end| it.sub < end)) {
             let field_bytes = event.field_len(self.wants_previous);

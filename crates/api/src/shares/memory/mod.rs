@@ -38,9 +38,6 @@ const CHUNK_BYTES_MIN: usize = 16 << 10;
 /// A chunk up to this size may always wait for its client at the connection's expense.
 pub(crate) const KEPT_CHUNK_BYTES: usize = 3 * CHUNK_BYTES_MIN;
 
-/// However much memory is unused, no more than this waits for one client outside the pool.
-const SPARE_BYTES_MAX: usize = 64 << 20;
-
 /// A response reserves at most this fraction (1/n) of the memory, so that each can proceed beside the
 /// others. It is charged in full once it exists.
 const RESERVED_DIVISOR: usize = 2;
@@ -194,7 +191,7 @@ impl Holder {
     /// How much more may wait for the client outside the pool.
     fn spare(&self) -> usize {
         let account = self.account(Class::Connection);
-        let bytes_max = self.memory.shares.pools.responses.size().min(SPARE_BYTES_MAX);
+        let bytes_max = self.memory.shares.pools.responses.size().min(pool::UNREAD_BYTES_MAX);
         account.spare().min(bytes_max.saturating_sub(account.held()))
     }
 
