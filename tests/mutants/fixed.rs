@@ -6,6 +6,7 @@ use super::table::Mutant;
 /// For each bug that the simulation can run, words that identify its row and the name of its
 /// mutant. The last column of any other row says why it has none.
 pub const BUGS: &[(&str, &str)] = &[
+    ("slow transaction held back a range move", "a renewal waits for a move"),
     ("deposed leader fetched entries", "a deposed leader fetches entries of a later term"),
     ("had lost lane 0 adopted", "a deposed member keeps a lane under a later leader's membership"),
     ("restart with a large WAL", "an epoch resumes before the logs are replayed"),
