@@ -12,6 +12,7 @@ ports, times and lease IDs. With PATTERN, only lines that match it are compared;
 import concurrent.futures
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -68,7 +69,20 @@ class Side:
             cert_file=f"{certificates}/server.crt", key_file=f"{certificates}/server.key",
             trusted_ca_file=f"{certificates}/ca.crt", initial_cluster_token=19927590,
         )  # fmt: skip
-        self.process = Process([server, *flags, "--client-cert-auth"], f"{directory}/log")
+        command = [server, *flags, "--client-cert-auth"]
+        # A new cluster takes its term from the clock. So one is founded, and each side starts from a copy of it.
+        data = f"{directory}/data.etcd"
+        founded = os.path.join(certificates, "founded.etcd")
+        if not os.path.exists(founded):
+            founder = Process(command, f"{directory}/log")
+            try:
+                founder.wait_ready()
+            finally:
+                founder.terminate()
+                founder.wait()
+            os.rename(data, founded)
+        shutil.copytree(founded, data, ignore=shutil.ignore_patterns("reserve"))
+        self.process = Process(command, f"{directory}/log")
         self.environment = {
             "PATH": f"{names}:{os.environ['PATH']}",
             "HOME": work,
