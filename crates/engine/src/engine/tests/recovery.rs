@@ -8,7 +8,7 @@ use raft::eraftpb::{Entry, MessageType};
 use super::follower::{LEADER, following, log_commits, three};
 use super::*;
 use crate::checkpoint_format::Manifest;
-use crate::lane::{Cut, Group, Output, RaftMessage, Voters};
+use crate::lane::{Cut, Group, LogRecord, Output, RaftMessage, Voters};
 use crate::request::HistoryEnd;
 
 /// Has the leader of term 5 send an entry with `record`, and report that it is committed.
@@ -119,8 +119,11 @@ fn a_member_that_has_copied_a_checkpoint_rejects_a_leader_that_lacks_its_entries
 
     let copy = Manifest::decode(&manifest.encode()).expect("a manifest");
     let state = CheckpointState::of(&copy).expect("valid records");
-    let mut lanes = recover(vec![Vec::new()], &state).expect("empty logs").lanes;
+    let lanes = recover(vec![Vec::new()], &state).expect("empty logs").lanes;
     assert!(lanes[0].needs_rewrite(), "the next checkpoint may have a lower term");
+    let encode = |it: LogRecord| (it.kind as u8, [&it.head[..], &it.body].concat().into());
+    let rewritten = lanes[0].records().map(encode).collect();
+    let mut lanes = recover(vec![rewritten], &state).expect("a hard state").lanes;
     let voters = Voters::from(&three());
     let mut group = Group::new(LaneId(0), 1, &voters, lanes.remove(0), &Limits::SMALL);
     assert_eq!(group.step(barrier(6, 3)), Ok(()));
