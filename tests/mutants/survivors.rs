@@ -3,6 +3,12 @@
 
 pub const SURVIVORS: &[(&str, &str)] = &[
     (
+        "a search of leases ignores a move",
+        "Only a search that takes several turns can be overtaken by a hand-over, and the simulated \
+         clients have too few leases for that. \
+         `a_renewal_finds_a_forbidden_key_at_every_step_of_its_move` tests it.",
+    ),
+    (
         "a new member is removed by a membership from before it was added",
         "The transport is a second guard. A member rejects connections from a peer that it does not \
      know, and in the handshake only the side with the newer membership sends it, so an older one \

@@ -8,6 +8,7 @@
 //!
 //! ```text
 //! new owner   has no forbidden key, and says so
+//! old owner   pauses the search, because its turn is over
 //! old owner   hands a range with a forbidden key over
 //! old owner   has no forbidden key, and says so
 //! ```

@@ -88,8 +88,13 @@ fn a_renewal_finds_a_forbidden_key_at_every_step_of_its_move() {
         for turn in 0..turns {
             node.persist_and_turn(turn % 2);
         }
-        let renewal = Request::CheckedKeepAlive { ids: vec![LeaseId(7)], forbidden: below("b") };
-        assert_eq!(node.call(0, renewal).err(), Some(below("b").why.into()), "after {turns} turns");
+        // So many leases that core 1 pauses the search before it reaches the last one.
+        let ids = [vec![LeaseId(8); 100], vec![LeaseId(7)]].concat();
+        let id = node.send(0, Request::CheckedKeepAlive { ids, forbidden: below("b") });
+        (0..3).for_each(|_| node.persist_and_turn(0));
+        node.settle();
+        let error = node.replies.remove(&id).expect("a reply").err();
+        assert_eq!(error, Some(below("b").why.into()), "after {turns} turns");
     }
 }
 
