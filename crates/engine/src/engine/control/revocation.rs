@@ -333,7 +333,9 @@ impl LeaseRevocations {
     fn reject(&mut self, core: &mut Core, revocation: Revocation, error: Error) {
         probe("a revocation is rejected after its keys are listed");
         let Revocation { id, revoker, .. } = revocation;
-        core.reply_state(revoker.expect("an expiry is never rejected").origin, Err(error));
+        let origin = revoker.expect("an expiry is never rejected").origin;
+        // The key may have been attached by a write that can still be lost (R1).
+        core.reply_after_writes(origin, Err(error));
         // If the lease has expired meanwhile, `Clock::expired` must report it again.
         self.clock.retry(id);
         for by in self.ending.remove(&id).unwrap_or_default().later_revokers {

@@ -111,6 +111,19 @@ fn a_denial_waits_until_the_forbidden_key_is_committed() {
 }
 
 #[test]
+fn a_revocation_is_denied_only_once_the_forbidden_key_is_committed() {
+    let mut node = Node::new(1, 1);
+    node.grant_with_keys(7, 5, &[]);
+    node.send(0, Request::Put(pb::PutRequest { key: "a".into(), lease: 7, ..Default::default() }));
+    let id = node.send(0, Request::LeaseRevoke { id: LeaseId(7), forbidden: below("b") });
+    // The keys are listed in these turns, in which nothing becomes durable.
+    (0..20).for_each(|_| node.turn(0, Vec::new()));
+    assert!(!node.replies.contains_key(&id));
+    node.settle();
+    assert!(node.replies[&id].is_err());
+}
+
+#[test]
 fn a_renewal_does_not_wait_for_the_long_searches_of_another_user() {
     let mut node = two();
     node.grant_with_keys(7, 5, &["x"]);
