@@ -54,26 +54,32 @@ impl Core {
         if self.tenants.iter().next().is_none() {
             return;
         }
-        // A range that is on its way is in no shard. If its new owner finished before it has arrived,
-        // a prefix that has just got its limit would count as known without those keys.
-        let is_due = |state: &LaneState| {
-            state.shard.store().is_counting_prefixes() && state.arriving.is_none()
-        };
-        let Some(index) = self.lanes.iter().position(is_due) else { return };
+        let Some(index) = self.lanes.iter().position(can_count) else { return };
         self.lanes[index].shard.count_prefixes(COUNTED_KEYS_MAX);
         self.want_turn();
-        if self.is_leading() && !self.lanes.iter().any(is_due) {
+        self.report_if_counted(fx);
+    }
+
+    /// Tells all cores if this one has nothing left to count. Must be called whenever a count may have
+    /// ended: after each step, and when the limits change, because that can remove its prefix.
+    pub fn report_if_counted(&mut self, fx: &mut Effects) {
+        if self.is_leading() && !self.lanes.iter().any(can_count) {
             self.send_to_all(|| control::Message::Counted, fx);
         }
     }
 
-    /// Starts the writes again that wait for the usage of a prefix. Called when a core has counted
-    /// its keys, and when the limits change. A count also ends when a core applies the removal of its
-    /// limit, which no message reports, so every tick calls this too.
+    /// Starts the writes again that wait for the usage of a prefix. Called when any core has reported
+    /// its count, because the usage is known once the last of them has.
     pub fn retry_awaiting_counts(&mut self, fx: &mut Effects) {
         for (origin, request) in std::mem::take(&mut self.awaiting_counts) {
             // Their keys may have moved meanwhile, so the client's core routes them again.
             self.send(origin.core, Message::WrongOwner { id: origin.id, request }, fx);
         }
     }
+}
+
+/// A range that is on its way is in no shard. If its new owner finished before it has arrived, a prefix
+/// that has just got its limit would count as known without those keys.
+fn can_count(state: &LaneState) -> bool {
+    state.shard.store().is_counting_prefixes() && state.arriving.is_none()
 }

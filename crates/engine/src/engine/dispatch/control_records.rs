@@ -64,7 +64,7 @@ impl Engine {
         match control {
             Control::Limits(changes) => {
                 core.update_tenants(changes);
-                core.retry_awaiting_counts(fx);
+                core.report_if_counted(fx);
             }
             // The users may have changed, and they inherit the default limits.
             Control::Auth(_) if core.control.limits.has_defaults() => core.update_tenants(&[]),

@@ -42,7 +42,6 @@ impl Engine {
             && !self.timers.has_busy_lane
             && core.lanes.active().next().is_none()
             && core.replies.as_follower.is_empty()
-            && core.awaiting_counts.is_empty()
             && self.forwarding.is_idle()
             && self.log.is_quiet()
             && self.backpressure.is_empty()
@@ -68,7 +67,6 @@ impl Engine {
         if self.forwarding.tick(core, fx) || serves_alone {
             self.start_waiting(fx);
         }
-        self.core.retry_awaiting_counts(fx);
         self.garbage.tick(&self.core);
         if self.reports.tick(&mut self.core, fx) {
             self.growth.report(&mut self.core, false, fx);

@@ -146,7 +146,6 @@ fn count_accepted(node: &mut Node, request: impl Fn(usize) -> Request) -> usize 
         node.persist_and_turn(number % 2);
     }
     node.settle();
-    node.tick(100);
     let results = sent.iter().map(|id| node.replies[id].clone().map(drop));
     results.filter(|result| !is_full(*result)).inspect(|it| assert_eq!(*it, Ok(()))).count()
 }
@@ -183,4 +182,21 @@ fn writes_that_grow_a_prefix_wait_until_its_keys_are_counted() {
         assert_eq!(used(&node), [MANY]);
         set(&mut node, Kind::Keys, "t/", -1);
     }
+}
+
+#[test]
+fn a_write_that_waits_for_a_count_resumes_when_the_limit_is_removed() {
+    let mut node = with_many_keys();
+    node.move_range("t/x", None, 1);
+    node.settle();
+    let limit =
+        Limit { kind: Kind::Keys.into(), subject: "t/".into(), max: MANY, ..Limit::default() };
+    let id = node.send(0, Request::Limits(vec![limit]));
+    while !node.replies.contains_key(&id) {
+        (0..2).for_each(|core| node.persist_and_turn(core));
+    }
+    let id = node.send(1, new_key("t/x"));
+    assert_eq!(node.engines[1].core.awaiting_counts.len(), 1);
+    set(&mut node, Kind::Keys, "t/", -1);
+    assert!(node.replies[&id].is_ok());
 }
