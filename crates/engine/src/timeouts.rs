@@ -16,7 +16,7 @@ pub struct Timeouts {
     /// The election timeout, from which the others derive.
     pub election_ms: u64,
     /// The general request timeout. For example, it limits how long a client's request waits on a
-    /// follower or for a stalled disk, how long a leadership transfer is awaited, and how long the
+    /// follower without progress or for a stalled disk, how long a leadership transfer is awaited, and how long the
     /// corruption check at startup waits for a peer's hash. As in etcd, the timeout is five seconds
     /// plus two election timeouts. It is raised to four election timeouts if that is longer,
     /// because a slow leadership transfer takes 20 round trips, each up to a fifth of an election

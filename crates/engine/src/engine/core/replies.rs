@@ -22,7 +22,7 @@ use crate::order::MemoryUse;
 use crate::request::{Error, Reply, Request, RequestId};
 
 // The top bits of a request ID identify its source. Client requests have none of them set. See also
-// `peer_message::READ_INDEX`.
+// `READ_INDEX` and `QUEUE_NOTICE` in `peer_message`.
 
 /// Marks requests forwarded by other members.
 const FORWARDED: u64 = 1 << 63;
@@ -60,6 +60,8 @@ pub enum Intake {
 pub struct FollowerRequest {
     pub request: Request,
     pub since_ms: u64,
+    /// When its timeout last started. At first, that is `since_ms`.
+    pub restarted_ms: u64,
     pub stage: RequestStage,
 }
 
@@ -154,6 +156,11 @@ impl Replies {
         self.forwarded_bytes[size_class(bytes)] += bytes;
         self.forwarded.insert(id, ForwardedRequest { from, requester, bytes });
         Some(id)
+    }
+
+    /// The pending forwarded requests in arrival order: each one's local ID, member and origin.
+    pub fn forwarded(&self) -> impl DoubleEndedIterator<Item = (RequestId, u64, RemoteOrigin)> {
+        self.forwarded.iter().map(|(id, request)| (*id, request.from, request.requester))
     }
 
     /// Publishes by how much the forwarded requests exceed their budget.

@@ -44,8 +44,12 @@ impl Engine {
             }
             // A leader that is transferring leadership queues the request as a follower does, for
             // the next leader.
-            let waiting =
-                FollowerRequest { request, since_ms: core.now_ms(), stage: RequestStage::Waits };
+            let waiting = FollowerRequest {
+                request,
+                since_ms: core.now_ms(),
+                restarted_ms: core.now_ms(),
+                stage: RequestStage::Waits,
+            };
             core.replies.as_follower.insert(id, waiting);
             return self.start_if_possible(id, fx);
         }

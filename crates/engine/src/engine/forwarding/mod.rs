@@ -17,9 +17,11 @@
 //!
 //! This module also accepts the requests that other members forward. [`stop_notices`] tells the
 //! other members that this one is shutting down, and `digests` requests the hashes of their stores.
+//! `timeouts` decides how long a request may wait.
 
 pub mod digests;
 pub mod stop_notices;
+mod timeouts;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -29,20 +31,13 @@ use cored_store::types::{CoreId, Position};
 use crate::engine::core::replies::{FollowerRequest, Intake, RequestStage, is_forwarded};
 use crate::engine::core::{Core, WaitAction};
 use crate::engine::message::{epoch, forwarding::Message};
-use crate::engine::peer_message::{PeerMessage, READ_INDEX, RemoteOrigin};
+use crate::engine::peer_message::{PeerMessage, QUEUE_NOTICE, READ_INDEX, RemoteOrigin};
 use crate::engine::turn::Effects;
 use crate::order::Role;
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 use digests::PeerDigests;
 use stop_notices::{StopNotices, is_stop_notice};
-
-/// The timeout for another member's request for a digest (a hash of the store). It is long because
-/// hashing a large store is slow.
-const DIGEST_TIMEOUT_MS: u64 = 600_000;
-
-/// With a stalled disk, this member cannot apply the revisions that requests are waiting for. They
-/// fail after this long, so that their clients try other members.
-const STALLED_DISK_TIMEOUT_MS: u64 = 1000;
+use timeouts::RequestTimeouts;
 
 /// This core's view of the leader, and the state of requests waiting for the leader or for a
 /// revision. The requests themselves are in `Replies::as_follower`.
@@ -74,6 +69,7 @@ pub struct Forwarding {
     /// The reads that no read index in flight covers. The next read index takes them.
     unconfirmed: Vec<RequestId>,
     digests: PeerDigests,
+    timeouts: RequestTimeouts,
     /// The last number used in the ID of a read index or of a request from a peer.
     last_number: u64,
     /// Since when this member has known no leader. Tracked only from startup until the core opens.
@@ -244,6 +240,10 @@ impl Forwarding {
         }
         let id = requester.id;
         let position = |reply: &Reply| Position { revision: reply.revision, others };
+        if id.number & QUEUE_NOTICE != 0 {
+            self.timeouts.receive_notice(core, id, reply.is_ok());
+            return None;
+        }
         if is_stop_notice(id) {
             if let Some(notices) = &mut self.stop_notices {
                 notices.on_reply(id, &reply);
@@ -455,29 +455,14 @@ impl Forwarding {
         self.read_indexes.is_empty() && !self.has_rejected && self.digests.is_empty()
     }
 
-    /// Fails the requests that have timed out. The timeouts restart whenever this member receives
-    /// or applies a part of a large revision, because all later revisions wait for that one. While
-    /// the disk is stalled, requests that wait for the watermark fail after
-    /// `STALLED_DISK_TIMEOUT_MS`.
+    /// Fails the requests that have timed out.
     ///
     /// Returns true if the leader has rejected requests since the last tick. The caller must then
     /// start the waiting requests again.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         let now_ms = core.now_ms();
-        if core.order.is_stalled(now_ms) {
-            let is_late = |id: &RequestId| {
-                let waiting = core.replies.as_follower.get(id);
-                waiting.is_some_and(|waiting| now_ms >= waiting.since_ms + STALLED_DISK_TIMEOUT_MS)
-            };
-            let late: Vec<_> = core.waiting.as_follower().filter(is_late).collect();
-            for id in late {
-                core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
-            }
-        }
         self.digests.tick(now_ms, fx);
-        for id in timed_out(core) {
-            core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
-        }
+        self.timeouts.tick(core, fx);
         if let Some(replaced_ms) = self.replaced_ms
             && now_ms >= replaced_ms + core.timeouts.old_leader_ms
         {
@@ -527,42 +512,6 @@ impl Forwarding {
         }
         accepted
     }
-}
-
-/// The requests that have waited too long for the leader or for a revision. A request that is
-/// already executing (`RequestStage::Runs`) has no timeout.
-fn timed_out(core: &Core) -> Vec<RequestId> {
-    let now_ms = core.now_ms();
-    let last_part_ms = core.order.large_revision().last_part_ms();
-    let is_due = |waiting: &FollowerRequest| {
-        now_ms >= waiting.since_ms.max(last_part_ms) + core.timeouts.request_ms
-    };
-    // While this member's logs wait for `--disk-iops`, the leader's writes arrive, but are queued. A
-    // request that has reached the leader waits behind them, as it would for the leader's own client.
-    let is_paced = now_ms < core.order.paced_ms() + core.timeouts.request_ms;
-    let requests = &core.replies.as_follower;
-    let mut timed_out = Vec::new();
-    // The IDs of client requests ascend in arrival order, so the oldest come first.
-    for (&id, waiting) in requests {
-        if is_forwarded(id) || !is_due(waiting) {
-            break;
-        }
-        let is_queued = is_paced && waiting.stage != RequestStage::Waits;
-        if waiting.stage != RequestStage::Runs && !is_queued {
-            timed_out.push(id);
-        }
-    }
-    // Requests from peers sort last. They are always for a digest, and so have a longer timeout.
-    for (&id, waiting) in requests.iter().rev() {
-        if !is_forwarded(id) {
-            break;
-        }
-        let is_late = is_due(waiting) && now_ms >= waiting.since_ms + DIGEST_TIMEOUT_MS;
-        if is_late && waiting.stage != RequestStage::Runs {
-            timed_out.push(id);
-        }
-    }
-    timed_out
 }
 
 /// Whether the leader's reply is delivered immediately, even if this member has not applied the

@@ -21,6 +21,10 @@ pub use validate::InvalidMessage;
 /// leader for a confirmed position (R4).
 pub(super) const READ_INDEX: u64 = 1 << 62;
 
+/// The bit in a request ID that marks a *queue notice*: a response which only says that the leader is
+/// still working on the request. See `forwarding::timeouts`.
+pub(super) const QUEUE_NOTICE: u64 = 1 << 60;
+
 #[derive(Clone, Debug)]
 pub enum PeerMessage {
     Raft(LaneId, RaftMessage),
@@ -107,7 +111,7 @@ const URGENT_KEYS_BYTES_MAX: usize = 16 << 10;
 
 impl PeerMessage {
     /// Whether this is a small message that must not wait behind entries or large requests:
-    /// heartbeats, votes, acknowledgements, frontiers, read indexes, lease renewals,
+    /// heartbeats, votes, acknowledgements, frontiers, read indexes, queue notices, lease renewals,
     /// priorities and auth tokens.
     pub fn is_urgent(&self) -> bool {
         use MessageType::{MsgAppend, MsgTimeoutNow};
@@ -128,7 +132,7 @@ impl PeerMessage {
             | PeerMessage::Priority { .. }
             | PeerMessage::Token(_) => true,
             PeerMessage::Forward { requester, .. } | PeerMessage::Reply { requester, .. } => {
-                requester.id.number & READ_INDEX != 0
+                requester.id.number & (READ_INDEX | QUEUE_NOTICE) != 0
             }
             _ => false,
         }

@@ -49,7 +49,7 @@ impl Node {
     }
 
     /// Makes the only core a leader, without an election.
-    fn pretend_to_lead(&mut self, epoch: u64) {
+    pub(super) fn pretend_to_lead(&mut self, epoch: u64) {
         self.order.roles().request_lead(epoch);
         self.engines[0].core.set_role(self.order.roles().requests());
     }

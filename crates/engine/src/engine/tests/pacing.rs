@@ -1,9 +1,10 @@
-//! A follower whose log waits for `--disk-iops`.
+//! Logs that wait for `--disk-iops`, and the timeouts of the requests that are queued behind them.
 
 use raft::eraftpb::{Entry, MessageType};
 
 use super::follower::{LEADER, following};
 use super::*;
+use crate::engine::peer_message::QUEUE_NOTICE;
 use crate::lane::RaftMessage;
 
 #[test]
@@ -31,16 +32,118 @@ fn waiting_for_the_limit_of_the_disk_is_no_stall() {
     assert!(is_stalled_after(1, None), "a write has started, and does not complete");
 }
 
-#[test]
-fn a_forwarded_write_does_not_time_out_while_the_log_waits_for_its_limit() {
-    let mut node = following(None);
+/// Sends a put through a follower. Returns its ID there, and as the leader knows it.
+fn forward_put(node: &mut Node) -> ((u16, u64), RemoteOrigin) {
     let id = node.send(0, Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
-    node.forwarded();
-    let timeout_ms = node.engines[0].timeouts().request_ms;
-    node.now_ms += 1;
+    (id, node.forwarded().1)
+}
+
+fn notice(mut oldest: RemoteOrigin, has_progress: bool) -> PeerMessage {
+    oldest.id.number |= QUEUE_NOTICE;
+    let done = Reply { revision: Revision::FIRST, body: ReplyBody::Done };
+    let reply = if has_progress { Ok(done) } else { Err(Error::Timeout) };
+    PeerMessage::Reply { requester: oldest, reply, others: 0 }
+}
+
+fn pace(node: &mut Node) {
     node.turn(0, vec![Input::LogProgress { is_paced: true }]);
-    node.tick(timeout_ms - 1);
-    assert!(!node.replies.contains_key(&id));
-    node.tick(1);
-    assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::Timeout));
+}
+
+/// Lets the watermark advance, as another client's write does.
+fn apply_other_write(node: &mut Node) {
+    let at = node.order.position();
+    node.order.dispatch(std::iter::empty(), Position { revision: at.revision.next(), ..at });
+    assert!(node.order.position() > at);
+}
+
+/// Runs `each_second` until the request fails. Returns after how many seconds, unless it still waits
+/// after 30.
+fn seconds_to_timeout(
+    node: &mut Node,
+    id: (u16, u64),
+    mut each_second: impl FnMut(&mut Node),
+) -> Option<u64> {
+    for second in 1..=30 {
+        node.now_ms += 1000;
+        each_second(node);
+        node.tick(0);
+        if let Some(reply) = node.replies.remove(&id) {
+            assert_eq!(reply.err(), Some(Error::Timeout));
+            return Some(second);
+        }
+    }
+    None
+}
+
+#[test]
+fn a_write_waits_while_the_leader_has_it_and_either_member_makes_progress() {
+    for (is_leader_progressing, is_paced) in [(true, false), (false, true)] {
+        let mut node = following(None);
+        let (id, requester) = forward_put(&mut node);
+        let timeout = seconds_to_timeout(&mut node, id, |node| {
+            if is_paced {
+                pace(node);
+            }
+            node.hear(LEADER, notice(requester, is_leader_progressing));
+        });
+        assert_eq!(timeout, None);
+        let is_stuck = |node: &mut Node| node.hear(LEADER, notice(requester, false));
+        assert_eq!(seconds_to_timeout(&mut node, id, is_stuck), Some(7));
+    }
+}
+
+#[test]
+fn a_lost_write_times_out_although_later_ones_make_progress() {
+    let mut node = following(None);
+    let (lost, _) = forward_put(&mut node);
+    let (_, later) = forward_put(&mut node);
+    let timeout = seconds_to_timeout(&mut node, lost, |node| {
+        pace(node);
+        apply_other_write(node);
+        node.hear(LEADER, notice(later, true));
+    });
+    assert_eq!(timeout, Some(7));
+}
+
+#[test]
+fn a_read_waits_while_its_member_catches_up_but_not_for_a_lost_confirmation() {
+    for progress in [pace, apply_other_write] {
+        let mut node = following(None);
+        let confirmed = node.send(0, Request::Range(everything()));
+        let (_, requester, _) = node.forwarded();
+        let reply = Ok(Reply { revision: Revision(1000), body: ReplyBody::Done });
+        node.hear(LEADER, PeerMessage::Reply { requester, reply, others: 0 });
+        let unconfirmed = node.send(0, Request::Range(everything()));
+        assert_eq!(seconds_to_timeout(&mut node, unconfirmed, progress), Some(7));
+        assert_eq!(seconds_to_timeout(&mut node, confirmed, progress), None);
+        assert_eq!(seconds_to_timeout(&mut node, confirmed, |_| {}), Some(7));
+    }
+}
+
+#[test]
+fn the_leader_reports_the_oldest_request_that_it_still_has_and_its_progress() {
+    let mut node = following(None);
+    node.pretend_to_lead(5);
+    // No quorum confirms these requests.
+    let origin =
+        |number| RemoteOrigin { session: 9, core: CoreId(1), id: RequestId::of_member(number) };
+    for requester in [origin(8), origin(7)] {
+        node.hear(3, PeerMessage::Forward { requester, request: Request::ReadIndex });
+    }
+    let mut notices_after_a_second = |is_paced| {
+        node.now_ms += 1000;
+        if is_paced {
+            pace(&mut node);
+        }
+        node.tick(0);
+        let notices = node.sent.drain(..).filter_map(|(to, message)| match message {
+            PeerMessage::Reply { requester, reply, .. } => Some((to, requester, reply.is_ok())),
+            _ => None,
+        });
+        notices.collect::<Vec<_>>()
+    };
+    assert_eq!(notices_after_a_second(true), []);
+    for is_paced in [true, false] {
+        assert_eq!(notices_after_a_second(is_paced), [(3, origin(QUEUE_NOTICE | 7), is_paced)]);
+    }
 }
