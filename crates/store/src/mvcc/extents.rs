@@ -13,7 +13,7 @@
 //! later   the hashes        the extents          nothing
 //! ```
 //!
-//! The extents are not cached, because in a small cache they would evict the hashes.
+//! The hashes have memory of their own, so this works with a cache of any size. The extents are not cached.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,9 +29,6 @@ pub(super) const EXTENT_BYTES: usize = 8 << 10;
 
 /// As many as a value's tag has.
 const HASH_BYTES: usize = size_of::<u32>();
-
-/// The cache has a value's hashes in place of this extent, which no value has.
-const HASHES: usize = u32::MAX as usize;
 
 /// Consecutive extents of a value.
 #[derive(Clone, Debug)]
@@ -68,7 +65,7 @@ impl Extents {
     fn read_verified(&self, checkpoint: &Checkpoint) -> Result<Bytes, ReadError> {
         let Extents { value, numbers } = self;
         let cache = checkpoint.cache();
-        if let Some(known) = cache.get_blocking(value.extent_id(HASHES))
+        if let Some(known) = cache.hashes(value)
             && let Ok(bytes) = checkpoint.read_unverified(value.place, self.part())
             && hashes(&bytes) == known[numbers.start * HASH_BYTES..numbers.end * HASH_BYTES]
         {
@@ -77,7 +74,7 @@ impl Extents {
         // If the extents were corrupt, this read reports it, or returns a peer's copy.
         let whole = checkpoint.reader().read(value)?;
         cache.insert(value, whole[..].into());
-        cache.insert_as(value.extent_id(HASHES), hashes(&whole).into());
+        cache.insert_hashes(value, hashes(&whole).into());
         Ok(whole.slice(self.part()))
     }
 }

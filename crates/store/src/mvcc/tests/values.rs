@@ -353,8 +353,8 @@ fn the_digest_does_not_depend_on_missing_values() {
 
 #[test]
 fn the_parts_of_a_value_that_exceeds_the_cache_do_not_each_read_all_of_it() {
-    for part_bytes in [4000, 65_535, 300_000] {
-        let (mut member, large) = Member::with_large_value(200_000);
+    for (cache_bytes, part_bytes) in [(200_000, 4000), (0, 4000), (0, 65_535), (0, 300_000)] {
+        let (mut member, large) = Member::with_large_value(cache_bytes);
         for (n, expected) in large.chunks(part_bytes).enumerate() {
             let start = n * part_bytes;
             assert!(member.get_part(start..start + expected.len()).expect("intact") == expected);
