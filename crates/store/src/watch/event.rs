@@ -77,15 +77,7 @@ impl Event {
         if let Some(before) = before {
             excerpt.put_field(PREV_KV_TAG, before);
         }
-        Event {
-            revision: version.modified,
-            sub: version.sub,
-            delete,
-            lacks_previous: false,
-            body: body.freeze(),
-            plain_bytes: u32::try_from(len_bytes).expect("keys and values are bounded"),
-            is_excerpt: true,
-        }
+        Event { is_excerpt: true, ..Event::with_body(&version, delete, body, len_bytes) }
     }
 
     pub fn is_excerpt(&self) -> bool {
@@ -143,6 +135,16 @@ impl Event {
         if let (Some(before), Some(bytes)) = (before, before_bytes) {
             before.put_field(PREV_KV_TAG, bytes, &mut body);
         }
+        Event::with_body(version, delete, body, plain_bytes)
+    }
+
+    #[inline]
+    fn with_body(
+        version: &VersionRef<'_>,
+        delete: bool,
+        body: BytesMut,
+        plain_bytes: usize,
+    ) -> Event {
         Event {
             revision: version.modified,
             sub: version.sub,
