@@ -47,15 +47,7 @@ impl Api {
         id: LeaseId,
     ) -> Result<pb::LeaseRevokeResponse, Status> {
         let forbidden = Arc::new(ForbiddenKeys { ranges: vec![KeyRange::all()], ..<_>::default() });
-        // The revocation checks the keys itself, but the lease cannot be renewed while it does. A
-        // lease that is known to be shared is therefore left alone.
-        let leases = Some(vec![id]);
-        let check = Request::CheckLeaseKeys { leases, forbidden: Arc::clone(&forbidden) };
-        let revoked = async {
-            self.call_as_user(call, check).await?;
-            self.call_as_user(call, Request::LeaseRevoke { id, forbidden }).await
-        };
-        match revoked.await {
+        match self.call_as_user(call, Request::LeaseRevoke { id, forbidden }).await {
             Ok(reply) => {
                 Ok(pb::LeaseRevokeResponse { header: Some(self.queue.header(reply.revision.0)) })
             }
