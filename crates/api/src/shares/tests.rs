@@ -152,8 +152,8 @@ fn the_window_applies_only_while_several_owners_are_active() {
     assert!(is_ready(waits));
 }
 
-#[test]
-fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
+/// A caller to whom the window applies.
+fn caller_among_active_owners() -> Caller {
     let shares = Shares::new(MemberShares::new(
         Pools { responses: 64 << 20, requests: 0, local: 0, connections: 0 },
         1,
@@ -162,7 +162,12 @@ fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
         shares.member.contention.report(owner, false, 0);
     }
     let memory = memory::Memory::new(shares, Duration::MAX);
-    let caller = Caller { memory: memory.account(None), ..Caller::default() };
+    Caller { memory: memory.account(None), ..Caller::default() }
+}
+
+#[test]
+fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
+    let caller = caller_among_active_owners();
     let mut world = World::new();
     world.model.is_paused = true;
     let put = pb::PutRequest { key: "m/1".into(), ..Default::default() };
@@ -183,15 +188,7 @@ fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
 
 #[test]
 fn the_ranges_of_a_read_only_transaction_wait_for_the_window() {
-    let shares = Shares::new(MemberShares::new(
-        Pools { responses: 64 << 20, requests: 0, local: 0, connections: 0 },
-        1,
-    ));
-    for owner in [1, 2] {
-        shares.member.contention.report(owner, false, 0);
-    }
-    let memory = memory::Memory::new(shares, Duration::MAX);
-    let caller = Caller { memory: memory.account(None), ..Caller::default() };
+    let caller = caller_among_active_owners();
     let share = Rc::clone(caller.memory.share().expect("it is limited"));
     let whole_window = futures_lite::future::block_on(share.enter(false, || usize::MAX));
     let get = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
