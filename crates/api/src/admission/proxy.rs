@@ -456,6 +456,19 @@ mod tests {
         assert_eq!(read, Err(Status::NO_LEADER));
     }
 
+    #[test]
+    fn limits_that_the_source_has_set_are_not_rejected() {
+        let mut world = World::with(Settings { source: Some(Arc::new(Source)), ..settings() });
+        world.queue.publish(|view| view.follows = true);
+        world.model.rejects = Some(Error::NoLeader);
+        // The standby's first request comes before its call to the source, and the second after it.
+        for (accepts, expected) in [(0, Status::NO_LEADER), (1, Status::TIMEOUT)] {
+            world.model.accepts = accepts;
+            let set = world.call_bytes("coredpb.Limits/LimitSet", Bytes::new());
+            assert_eq!(set, Err(expected));
+        }
+    }
+
     /// Another member completed a takeover while this one, the leader, was paused.
     #[test]
     fn a_deposed_leader_does_not_assume_it_is_still_a_standby() {

@@ -1,5 +1,6 @@
 pub(crate) mod double;
 mod keepalives;
+mod leadership;
 pub(crate) mod memory;
 mod model;
 mod moves;

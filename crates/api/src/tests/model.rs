@@ -39,6 +39,10 @@ pub struct Model {
     pub(super) allowance: txn::Allowance,
     /// If set, all requests fail with this error.
     pub rejects: Option<Error>,
+    /// How many more requests are exempt from `rejects`.
+    pub accepts: usize,
+    /// The other voters.
+    pub peers: Vec<u64>,
     /// If set, all slices fail with this error.
     pub rejects_slices: Option<Error>,
     /// Whether the status reports a leader.
@@ -80,6 +84,8 @@ impl Model {
             requests: Vec::new(),
             allowance: txn::Allowance::NONE,
             rejects: None,
+            accepts: 0,
+            peers: Vec::new(),
             rejects_slices: None,
             serves: true,
             is_paused: false,
@@ -101,7 +107,9 @@ impl Model {
         use pb::request_op::Request as Op;
         use pb::response_op::Response as OpResponse;
         validate::request(&request, validate::Sender::ThisMember)?;
-        if let Some(error) = self.rejects {
+        if self.accepts > 0 {
+            self.accepts -= 1;
+        } else if let Some(error) = self.rejects {
             if matches!((&request, error), (Request::Status, Error::NoLeader | Error::Corrupt)) {
                 return Ok(self.reply(ReplyBody::Status(self.status())));
             }
@@ -253,6 +261,13 @@ impl Model {
     }
 
     fn status(&self) -> StatusReply {
+        let own = pb::Member {
+            id: IDENTITY.member_id,
+            name: "default".to_owned(),
+            peer_ur_ls: vec!["http://127.0.0.1:2380".to_owned()],
+            ..pb::Member::default()
+        };
+        let peers = self.peers.iter().map(|&id| pb::Member { id, ..pb::Member::default() });
         StatusReply {
             db_bytes: 4096,
             db_in_use_bytes: 1024,
@@ -263,12 +278,7 @@ impl Model {
             has_newer_formats: false,
             is_disk_full: self.is_disk_full,
             alarms: self.alarms.of(0).collect(),
-            members: vec![pb::Member {
-                id: IDENTITY.member_id,
-                name: "default".to_owned(),
-                peer_ur_ls: vec!["http://127.0.0.1:2380".to_owned()],
-                ..pb::Member::default()
-            }],
+            members: [own].into_iter().chain(peers).collect(),
         }
     }
 
