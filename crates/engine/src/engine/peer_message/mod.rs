@@ -22,8 +22,8 @@ pub use validate::InvalidMessage;
 pub(super) const READ_INDEX: u64 = 1 << 62;
 
 /// The bit in a request ID that marks a *queue notice*: a response which only says that the leader is
-/// still working on the request. See `forwarding::timeouts`.
-pub(super) const QUEUE_NOTICE: u64 = 1 << 60;
+/// still working on the request. See `forwarding::timeouts`. The codec uses bits 55 to 60.
+pub(super) const QUEUE_NOTICE: u64 = 1 << 54;
 
 #[derive(Clone, Debug)]
 pub enum PeerMessage {

@@ -1,9 +1,12 @@
 //! Logs that wait for `--disk-iops`, and the timeouts of the requests that are queued behind them.
 
+use cored_store::format_version::Release;
+use cored_store::redo::DecodeError;
 use raft::eraftpb::{Entry, MessageType};
 
 use super::follower::{LEADER, following};
 use super::*;
+use crate::codec;
 use crate::engine::peer_message::QUEUE_NOTICE;
 use crate::lane::RaftMessage;
 
@@ -42,7 +45,17 @@ fn notice(mut oldest: RemoteOrigin, has_progress: bool) -> PeerMessage {
     oldest.id.number |= QUEUE_NOTICE;
     let done = Reply { revision: Revision::FIRST, body: ReplyBody::Done };
     let reply = if has_progress { Ok(done) } else { Err(Error::Timeout) };
-    PeerMessage::Reply { requester: oldest, reply, others: 0 }
+    // The codec keeps other things in some bits of the ID.
+    let mut bytes = Vec::new();
+    let notice = PeerMessage::Reply { requester: oldest, reply, others: 0 };
+    codec::encode(&mut bytes, &notice, Release::OWN);
+    let mut decoded = None;
+    let keep = |message| {
+        decoded = Some(message);
+        Ok::<_, DecodeError>(())
+    };
+    codec::decode(&bytes, LEADER, 1, keep).expect("well encoded");
+    decoded.expect("one message")
 }
 
 fn pace(node: &mut Node) {
