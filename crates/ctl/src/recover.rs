@@ -281,3 +281,18 @@ fn history_end(status: &StatusResponse) -> Option<(u64, Position)> {
 fn describe_end((epoch, position): (u64, Position)) -> String {
     format!("revision {} of epoch {epoch}", position.revision)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_entries_after_a_gap_do_not_make_a_survivor_better() {
+        let rank = |epoch, revision, raft_index| {
+            let cored_history_end = Some(HistoryEnd { epoch, revision, control_records: 0 });
+            history_end(&StatusResponse { raft_index, cored_history_end, ..Default::default() })
+        };
+        assert!(rank(2, 38, 500) < rank(2, 139, 150));
+        assert!(rank(2, 139, 150) < rank(3, 100, 110));
+    }
+}
