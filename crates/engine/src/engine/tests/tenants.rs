@@ -200,3 +200,15 @@ fn a_write_that_waits_for_a_count_resumes_when_the_limit_is_removed() {
     set(&mut node, Kind::Keys, "t/", -1);
     assert!(node.replies[&id].is_ok());
 }
+
+#[test]
+fn the_usage_stays_if_the_old_owner_recounts_before_the_new_one_has_the_range() {
+    let mut node = with_many_keys();
+    set(&mut node, Kind::Keys, "t/", MANY);
+    node.move_range("t/0010", None, 1);
+    // Core 1 is much slower than core 0.
+    for turn in 1..=300 {
+        node.persist_and_turn(usize::from(turn % 10 == 0));
+        assert_eq!(used(&node), [MANY]);
+    }
+}
