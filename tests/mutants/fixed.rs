@@ -28,6 +28,7 @@ pub const BUGS: &[(&str, &str)] = &[
     ("Each crash during a checkpoint", "the write limit ignores the versions"),
     ("manifest without its blocks", "a manifest is published before the name of its"),
     ("learned of its removal in a handshake", "the handshake reports a removal"),
+    ("followed a restored source", "a standby takes an equal HashKV for the same history"),
     ("another segment with the same CRC", "a copy reuses a segment by its number alone"),
 ];
 

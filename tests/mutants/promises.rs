@@ -116,6 +116,13 @@ pub const FOLLOWING: &[Mutant] = &[
         with: "false",
     },
     Mutant {
+        name: "a standby takes an equal HashKV for the same history",
+        rule: "follow",
+        file: "crates/follow/src/import.rs",
+        replace: "const RECENT_REVISIONS: i64 = 100;",
+        with: "const RECENT_REVISIONS: i64 = 0;",
+    },
+    Mutant {
         name: "a standby keeps a limit that its source has removed",
         rule: "follow",
         file: "crates/store/src/tenants/mod.rs",

@@ -18,6 +18,10 @@ use super::replicator::Replicator;
 use super::{Environment, Error};
 
 impl<E: Environment> Sink<()> for Replicator<'_, E> {
+    /// The source sends these again after each reconnection, so they must be few: with etcd's default
+    /// request limit, their values have at most 150 MiB.
+    const RECENT_REVISIONS: i64 = 100;
+
     fn revision(&self) -> Revision {
         self.revision
     }
@@ -29,6 +33,15 @@ impl<E: Environment> Sink<()> for Replicator<'_, E> {
         if let Ok(()) | Err(Error::Diverged(_)) = verified {
             let took = self.environment.now() - began;
             self.last_comparison = Some((revision, verified.is_ok(), took));
+        }
+        verified
+    }
+
+    async fn verify_revision(&mut self, changes: Changes) -> Result<(), Error> {
+        let began = self.environment.now();
+        let verified = self.compare_revision(changes).await;
+        if let Err(Error::Diverged(_)) = verified {
+            self.last_comparison = Some((self.revision, false, self.environment.now() - began));
         }
         verified
     }

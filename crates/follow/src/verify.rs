@@ -1,19 +1,36 @@
 //! Verifies that a copy has the same history as its source, up to the copy's revision.
 //!
-//! A source that was rolled back, or an etcd that was restored, has its old identity, and can reach the same revision with
-//! the same last change. Only a checksum of everything tells, and `HashKV` is one that both sides
-//! maintain. Where the two hashes cannot be compared, all keys are. The copy is not compacted to make
-//! them comparable, because an impostor could then erase its history.
+//! A source that was rolled back, or an etcd that was restored, has its old identity, and can reach the
+//! same revision with the same last change. So each new feed makes two comparisons:
+//!
+//! 1. **The values that the last 100 revisions have written**, byte by byte, except for revisions that
+//!    either side has compacted.
+//! 2. **`HashKV`**, which covers all versions, and which both sides maintain. Where the two hashes
+//!    cannot be compared, all keys are, byte by byte. The copy is not compacted to make the hashes
+//!    comparable, because an impostor could then erase its history.
+//!
+//! The hash alone is not enough, because it is a CRC-32C. Suppose that an application ends each value in
+//! its own CRC-32C. After a restore, it writes the same keys in the same order, with other values of the
+//! same lengths, and the hash is the same as before. But a rollback replaces every revision after some
+//! point, so the first comparison sees the new values. To pass both, the source must also have repeated
+//! each of the compared revisions exactly. Reading all keys each time would take too long for a large
+//! source, and a compaction could overtake it.
+//!
+//! A takeover repeats only the second comparison, because its feed has had one connection since the
+//! first.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::request::{
-    self, HashReply, Request, SLICE_BYTES, Slice, SliceOutput, SliceReply,
+    self, HashReply, RangeResult, Request, SLICE_BYTES, Slice, SliceOutput, SliceReply,
 };
 use cored_proto::etcdserverpb as pb;
-use cored_proto::history::ALL;
+use cored_proto::history::{ALL, Changes};
 use cored_proto::mvccpb::KeyValue;
+use cored_proto::mvccpb::event::EventType;
+use cored_store::txn::TxnError;
 use cored_store::types::{KeyRange, Revision};
 use prost::Message as _;
 
@@ -59,6 +76,46 @@ impl<E: Environment> Replicator<'_, E> {
             first = next;
         }
         Ok(())
+    }
+
+    /// Checks that this cluster has the rows that one revision of the source has written. Deletions
+    /// have no value, so they are left to [`Replicator::compare`].
+    pub(super) async fn compare_revision(&mut self, changes: Changes) -> Result<(), Error> {
+        let at = Revision(changes.revision);
+        // A read shows only a revision's last change of each key.
+        let mut written = BTreeMap::new();
+        for event in changes.events {
+            let Some(row) = event.kv else { continue };
+            if event.r#type == EventType::Delete as i32 {
+                written.remove(&row.key);
+            } else {
+                written.insert(row.key.clone(), row);
+            }
+        }
+        for (key, theirs) in written {
+            match self.row(key, at).await {
+                Ok(Some(own)) if own == theirs => {}
+                Ok(_) => return Err(differs(at)),
+                Err(Error::Own(request::Error::Rejected(TxnError::Compacted))) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// This cluster's row of `key` at the revision `at`, which it has imported.
+    async fn row(&mut self, key: Bytes, at: Revision) -> Result<Option<KeyValue>, Error> {
+        let keys = KeyRange::single(&key);
+        let range = pb::RangeRequest { key, revision: at.0, serializable: true, ..<_>::default() };
+        let kvs = match self.request_engine(Request::Range(range)).await?.typed().body {
+            RangeResult::Whole(reply) => reply.kvs,
+            RangeResult::Large(large) => {
+                let request = Request::Slice(Box::new(large.slice(keys)));
+                let slice: SliceReply = self.request_engine(request).await?.typed().body;
+                slice.kvs
+            }
+        };
+        Ok(pb::RangeResponse::decode(kvs).expect("the engine has encoded it").kvs.pop())
     }
 
     /// This cluster's keys from `first` up to the returned key, which is `None` at the end.

@@ -58,6 +58,9 @@ pub(super) enum Break {
     Forced(i64),
     /// Likewise, with a new cluster ID.
     Restored(i64),
+    /// Like `Forced`, and its clients then repeat the lost revisions. One value differs, but `HashKV`
+    /// is the same.
+    Rewritten(i64),
     /// It is compacted at its latest revision.
     Compacted,
     /// All its members fall silent permanently.
@@ -129,6 +132,14 @@ impl Source {
                         last,
                     );
                 }
+            }
+            Break::Rewritten(lost) => {
+                let last = Revision(latest.0 - lost).max(self.compacted).max(Revision::FIRST);
+                let mut repeated = self.states.writes.split_off(&last.next());
+                self.states.truncate(last);
+                change_one_value(repeated.values_mut().flatten());
+                repeated.into_values().for_each(|writes| self.states.push(writes));
+                self.restarts += 1;
             }
             Break::Compacted => self.compacted = latest,
             Break::Lost => (self.is_lost, self.members) = (true, [MemberState::Silent; 3]),
@@ -324,6 +335,23 @@ impl Source {
             Ok(())
         } else {
             Err(Violation::new(format!("up to {last}, the standby has no history of its source")))
+        }
+    }
+}
+
+/// Changes the first value that is long enough, and keeps the CRC-32C of anything that contains it.
+fn change_one_value<'a>(writes: impl Iterator<Item = &'a mut Write>) {
+    /// Adding the CRC's own polynomial to a message does not change the remainder.
+    const POLYNOMIAL: [u8; 5] = [0xf1, 0x76, 0xec, 0x05, 0x01];
+    for write in writes {
+        if let Change::Put { value, .. } = &mut write.change
+            && value.len() >= POLYNOMIAL.len()
+        {
+            let mut changed = value.to_vec();
+            changed.iter_mut().zip(POLYNOMIAL).for_each(|(byte, term)| *byte ^= term);
+            assert_eq!(crc32c::crc32c(&changed), crc32c::crc32c(value));
+            *value = changed.into();
+            return;
         }
     }
 }

@@ -2,7 +2,7 @@
 //! standby and an archive.
 //!
 //! ```text
-//! open    watch from the sink's revision ─▶ the sink verifies that the source has its history
+//! open    watch from the sink's last revisions ─▶ the sink verifies that the source has its history
 //! apply   revisions, each with the TTLs of its leases
 //! poll    every second, what a watch does not report: leases, compactions, users and limits
 //! close   once the source is gone, apply what has been received from it
@@ -58,7 +58,7 @@ pub trait Session: Remote + Clock {
     /// Calls `HashKV`, which may take minutes.
     async fn hash(&self, at: Revision) -> Result<HashKvResponse, Error>;
 
-    /// Starts watching the revisions after `last`.
+    /// Starts watching the revisions after `last`, in place of any earlier watch.
     async fn watch(&mut self, last: Revision) -> Result<(), Error>;
 
     /// The next revision of that watch. Must be cancel safe.
@@ -74,12 +74,21 @@ pub trait Session: Remote + Clock {
 /// A copy of the source. Its own failures are [`Error::Own`] or [`Error::Sink`].
 #[expect(async_fn_in_trait, reason = "everything runs in one task")]
 pub trait Sink<File> {
+    /// How many of its last revisions a new feed reads again, for [`Sink::verify_revision`].
+    const RECENT_REVISIONS: i64 = 0;
+
     /// The last revision that it has.
     fn revision(&self) -> Revision;
 
     /// Fails with [`Error::Diverged`] unless `source` has the same data at that revision, and with
     /// [`Error::Overtaken`] if it has compacted the revision. It must not change the copy.
     async fn verify(&mut self, source: &impl Session) -> Result<(), Error>;
+
+    /// Fails with [`Error::Diverged`] if the source's revision differs from the one that it has under
+    /// the same number. It must not change the copy.
+    async fn verify_revision(&mut self, _: Changes) -> Result<(), Error> {
+        Ok(())
+    }
 
     async fn lease_ids(&mut self) -> Result<Vec<LeaseId>, Error>;
 
@@ -167,7 +176,7 @@ impl<S: Session> Feed<S> {
     pub async fn open(mut session: S, sink: &mut impl Sink<S::File>) -> Result<Feed<S>, Error> {
         let opened_at = latest(&session, sink.revision()).await?;
         // The watch comes first, because the source may compact during a long verification.
-        session.watch(sink.revision()).await?;
+        start_watch(&mut session, sink).await?;
         match sink.verify(&session).await {
             // Nothing unverified may be applied, so there is no later revision to compare.
             Err(Error::Overtaken(at)) => {
@@ -366,6 +375,36 @@ impl<S: Session> Feed<S> {
         self.next_poll = self.session.now() + POLL_INTERVAL;
         Ok(Polled { latest, began_ms, caught_up_ms })
     }
+}
+
+/// Starts the watch before the sink's recent revisions, and has the sink verify those that the source
+/// still has. The watch then continues after the sink's last revision.
+async fn start_watch<S: Session, K: Sink<S::File>>(
+    session: &mut S,
+    sink: &mut K,
+) -> Result<(), Error> {
+    use history::Error::{Compacted, Gap};
+    let last = sink.revision();
+    let mut position = Revision(last.0 - K::RECENT_REVISIONS).max(Revision::FIRST).min(last);
+    session.watch(position).await?;
+    while position < last {
+        match session.next().await {
+            Ok(changes) => {
+                position = Revision(changes.revision);
+                sink.verify_revision(changes).await?;
+            }
+            // The sink has these revisions, so their loss must not end the replication. A compaction
+            // during the watch can also show as a gap, if it removes all events of its own revision.
+            Err(Compacted { compacted: skipped, .. } | Gap { found: skipped, .. })
+                if skipped > position.0 =>
+            {
+                position = Revision(skipped).min(last);
+                session.watch(position).await?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
 }
 
 /// Reads the source's latest revision, which cannot be below the `last` one that it has sent.

@@ -73,6 +73,12 @@ fn no_violation_while_a_standby_takes_over() {
 }
 
 #[test]
+fn a_standby_rejects_a_source_with_the_same_hash_and_other_values() {
+    let overrides = &[("rewrite_source", 1), ("values", 1)];
+    no_violation(Plan { follows: true, overrides, ..Plan::default() }, 40);
+}
+
+#[test]
 fn malformed_messages_do_not_crash_other_members() {
     no_violation(Plan::malformed(), 60);
 }

@@ -68,6 +68,8 @@ pub(super) struct Settings {
     pub(super) has_serializable_reads: bool,
     /// One in this many ranges is read as a slice.
     pub(super) slice_period: u64,
+    /// Whether a standby's source is rolled back, and then reaches the same `HashKV` with other data.
+    pub(super) rewrites_source: bool,
     pub(super) values: ValueKind,
     pub(super) fault_period: u64,
     /// The number of faults that can be active at the same time.
@@ -147,6 +149,7 @@ impl Settings {
             failed_read_period: draws.period("failed_read_period", 80, 4, 100),
             has_serializable_reads: draws.flag("serializable_reads", 50),
             slice_period: draws.one_of("slice_period", &[0, 0, 8, 2]),
+            rewrites_source: draws.flag("rewrite_source", 10),
             values: ValueKind::ALL[draws.one_of("values", &[0, 0, 1, 1, 2]) as usize],
             fault_period: draws.period("fault_period", 0, 150 * scale, 3000 * scale),
             faults_max: draws.one_of("faults_max", &[1, 2, 2, 3, 5]) as usize,

@@ -91,7 +91,7 @@ impl Standby {
 impl World {
     pub(super) fn start_source(&mut self) -> Result<(), EarlyStop> {
         self.run_until_idle()?;
-        let may_break = self.random.one_in(3);
+        let may_break = self.random.one_in(3) || self.settings.rewrites_source;
         let has_rival = !may_break && self.random.coin();
         self.following = Some(Standby { may_break, has_rival, ..Standby::default() });
         Ok(())
@@ -213,7 +213,11 @@ impl World {
                 Break::Compacted,
                 Break::Lost,
             ];
-            let kind = kinds[self.random.index(kinds.len())];
+            let kind = if self.settings.rewrites_source {
+                Break::Rewritten(lost)
+            } else {
+                kinds[self.random.index(kinds.len())]
+            };
             source.apply_break(kind);
             self.log(Actor::Network, format_args!("the source is {kind:?}"));
         }
