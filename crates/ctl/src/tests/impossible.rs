@@ -172,6 +172,7 @@ fn use_store(data_dir: &Path) {
         layers: store.frozen(),
         checkpoint: Some(checkpoint),
         defragments_through: Some(1),
+        threads: 1,
     };
     build.contents(&mut MemorySink::new(2), &ValueSettings::default(), u64::MAX).expect("memory");
 }

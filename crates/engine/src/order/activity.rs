@@ -27,6 +27,11 @@ impl Activity {
         }
     }
 
+    /// The number of cores that serve connections or have keys. At least 1.
+    pub fn cores_in_use(&self) -> usize {
+        self.cores_in_use.load(Relaxed)
+    }
+
     pub fn note_tick(&self, core: CoreId) {
         self.has_ticked[usize::from(core.0)].store(true, Relaxed);
     }

@@ -79,6 +79,7 @@ fn build(checkpoints: &mut Checkpoints, number: usize) -> bool {
             layers: store.frozen(),
             checkpoint: checkpoints.checkpoint().cloned(),
             defragments_through: None,
+            threads: 1,
         })
         .is_ok();
     checkpoints.tidy_up();

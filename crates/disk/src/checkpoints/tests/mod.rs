@@ -190,6 +190,7 @@ fn changes(
         layers: store.frozen(),
         checkpoint: latest.map(|found| Arc::clone(&found.checkpoint)),
         defragments_through: None,
+        threads: 1,
     }
 }
 

@@ -38,6 +38,8 @@ pub struct CheckpointBuild {
     /// Defragment the files of the checkpoints up to this number; see
     /// [`Cleaning::defragments_through`].
     pub defragments_through: Option<u64>,
+    /// The number of threads among which the build divides its work. At least 1.
+    pub threads: usize,
 }
 
 impl CheckpointBuild {
