@@ -74,7 +74,7 @@ impl History {
         }
     }
 
-    /// The points for the HTML page. Leading empty bands are omitted.
+    /// The points for the JSON result. Leading empty bands are omitted.
     pub fn json(&self) -> Value {
         let point = |point: &Point| {
             let first = point.bands.iter().position(|&count| count > 0).unwrap_or(0);

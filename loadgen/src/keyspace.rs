@@ -37,6 +37,7 @@ impl KeyNames {
         if ours { std::str::from_utf8(digits).ok()?.parse().ok() } else { None }
     }
 
+    /// A number with too many digits wraps around.
     pub fn name(&self, mut number: u64) -> Vec<u8> {
         let mut name = Vec::with_capacity(self.prefix.len() + self.digits);
         name.extend_from_slice(&self.prefix);
@@ -72,6 +73,12 @@ pub enum KeyDistribution {
     /// Writes use the keys in order. Reads prefer the keys that were written last, with the curve
     /// of [`KeyDistribution::Zipf`].
     Latest,
+    /// A queue. Writes append keys after the last one, and deletions remove the first one. At the
+    /// start, it has as many keys as the key space.
+    Queue {
+        /// The number of its first key at the start, so that a run can continue an earlier one.
+        first: u64,
+    },
 }
 
 /// The customary exponent, also used by YCSB.
@@ -89,6 +96,10 @@ impl FromStr for KeyDistribution {
             ("sequential", []) => Ok(KeyDistribution::Sequential),
             ("own", []) => Ok(KeyDistribution::Own),
             ("latest", []) => Ok(KeyDistribution::Latest),
+            ("queue", rest @ ([] | [_])) => {
+                let first: u32 = argument(rest.first(), 0)?;
+                Ok(KeyDistribution::Queue { first: u64::from(first) })
+            }
             ("zipf", rest @ ([] | [_])) => {
                 let exponent = argument(rest.first(), ZIPF_EXPONENT)?;
                 if exponent > 0.0 && exponent <= 10.0 {
@@ -107,7 +118,7 @@ impl FromStr for KeyDistribution {
                 }
             }
             _ => Err(format!(
-                "{text} is not one of uniform, zipf[:exponent], sequential, hot-prefix[:percent[:keys]], own, latest"
+                "{text} is not one of uniform, zipf[:exponent], sequential, hot-prefix[:percent[:keys]], own, latest, queue[:first]"
             )),
         }
     }
@@ -118,12 +129,15 @@ fn argument<T: FromStr>(text: Option<&&str>, default: T) -> Result<T, String> {
     text.parse().map_err(|_| format!("{text} is not a number"))
 }
 
-/// Chooses key numbers in `0..count`. Clones share only the cursor of the sequential distributions.
+/// Chooses key numbers in `0..count`, which only a queue leaves. Clones share only the cursors of
+/// the sequential distributions.
 #[derive(Clone, Debug)]
 pub struct KeyPicker {
     shape: KeyDistribution,
     count: u64,
     next: Arc<AtomicU64>,
+    /// How many keys of a queue have been deleted.
+    deleted: Arc<AtomicU64>,
     zipf: Option<Zipf>,
     /// The multiplier that maps a Zipf rank to a key number, so that popular keys are spread over
     /// the key space. It is coprime to `count`, so no two ranks map to the same key.
@@ -145,7 +159,7 @@ impl KeyPicker {
         while greatest_common_divisor(scatter, count) != 1 {
             scatter += 2;
         }
-        KeyPicker { shape, count, next: Arc::default(), zipf, scatter }
+        KeyPicker { shape, count, next: Arc::default(), deleted: Arc::default(), zipf, scatter }
     }
 
     pub fn count(&self) -> u64 {
@@ -171,8 +185,20 @@ impl KeyPicker {
         }
     }
 
+    pub fn pick_to_delete(&self, random: &mut Random, client: u32) -> u64 {
+        match self.shape {
+            KeyDistribution::Queue { first } => {
+                first + self.deleted.fetch_add(1, Ordering::Relaxed)
+            }
+            _ => self.pick(random, client),
+        }
+    }
+
     pub fn pick(&self, random: &mut Random, client: u32) -> u64 {
         match (self.shape, &self.zipf) {
+            (KeyDistribution::Queue { first }, _) => {
+                first + self.count + self.next.fetch_add(1, Ordering::Relaxed)
+            }
             (KeyDistribution::Sequential | KeyDistribution::Latest, _) => {
                 self.next.fetch_add(1, Ordering::Relaxed) % self.count
             }

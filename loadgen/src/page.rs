@@ -12,7 +12,6 @@ const TEMPLATE: &str = include_str!("page.html");
 pub fn page(report: &Report, baseline: Option<&Baseline>, summary: &str) -> String {
     let result = report.json();
     let data = json!({
-        "history": report.measured.history.json(),
         "baseline": baseline.map(|baseline| baseline.json(&result)),
         "result": result,
     });

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
@@ -158,10 +158,27 @@ impl Record {
     }
 }
 
+/// Finds the longest time in which no request succeeded. Unlike the highest latency, it does not
+/// include the time that a request spends in the queue of a saturated server.
+#[derive(Debug, Default)]
+struct Stops {
+    last_success: Option<Instant>,
+    longest: Duration,
+}
+
+impl Stops {
+    fn note_success(&mut self, now: Instant) {
+        if let Some(last) = self.last_success.replace(now) {
+            self.longest = self.longest.max(now - last);
+        }
+    }
+}
+
 /// The results of a running thread, which the coordinator reads.
 #[derive(Debug)]
 pub struct ThreadStats {
     record: Mutex<Record>,
+    stops: Mutex<Stops>,
     completed: AtomicU64,
     writes: AtomicU64,
     written_at: AtomicI64,
@@ -171,6 +188,7 @@ impl ThreadStats {
     pub fn new(kinds: usize) -> ThreadStats {
         ThreadStats {
             record: Mutex::new(Record::new(kinds)),
+            stops: Mutex::default(),
             completed: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             written_at: AtomicI64::new(0),
@@ -212,9 +230,21 @@ impl ThreadStats {
         let response_ns = response.as_nanos() as u64;
         let service_ns = service.as_nanos() as u64;
         match reply {
-            Ok(reply) => self.record().succeeded(kind, response_ns, service_ns, &reply),
+            Ok(reply) => {
+                self.record().succeeded(kind, response_ns, service_ns, &reply);
+                self.stops().note_success(Instant::now());
+            }
             Err(error) => self.record().failed(kind, &error.to_string()),
         }
+    }
+
+    /// The longest time between two successful requests after the warm-up.
+    pub fn longest_stop(&self) -> Duration {
+        self.stops().longest
+    }
+
+    fn stops(&self) -> MutexGuard<'_, Stops> {
+        self.stops.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The highest revision of a write so far, or 0.
@@ -252,6 +282,16 @@ mod tests {
         assert!((1_998_000..=2_002_000).contains(&p50), "{p50}");
         sum.clear();
         assert_eq!((sum.total().ok, sum.total().response.len(), sum.errors.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn the_longest_stop_is_the_longest_time_between_two_successes() {
+        let start = Instant::now();
+        let mut stops = Stops::default();
+        for at_ms in [500, 501, 541, 550] {
+            stops.note_success(start + Duration::from_millis(at_ms));
+        }
+        assert_eq!(stops.longest, Duration::from_millis(40));
     }
 
     #[test]

@@ -252,6 +252,8 @@ impl Report<'_> {
             },
             "window_s": measured.window.as_secs_f64(),
             "kinds": kinds,
+            "longest_stop_ms": measured.longest_stop.as_secs_f64() * 1e3,
+            "history": measured.history.json(),
             "cpu": self.cost().map(|cost| json!({
                 "own_us_per_op": cost.own_us, "server_us_per_op": cost.server_us,
                 "own_s": cost.own_s, "server_s": cost.server_s,

@@ -74,8 +74,8 @@ pub struct Args {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub threads: u32,
 
-    /// For put and range in a closed loop: send no deadlines and decode no responses, which leaves
-    /// the CPUs to a server on this machine
+    /// For puts, ranges and deletes in a closed loop: send no deadlines and decode no responses,
+    /// which leaves the CPUs to a server on this machine
     #[arg(long, conflicts_with_all = ["rate", "sweep", "verify", "user"])]
     pub cheap: bool,
 
@@ -128,7 +128,7 @@ pub struct Args {
     #[arg(
         long,
         default_value = "uniform",
-        help = "How keys are chosen: uniform, zipf[:exponent], sequential, hot-prefix[:percent[:keys]], own (each client has one), latest (sequential writes, reads favour recent keys)"
+        help = "How keys are chosen: uniform, zipf[:exponent], sequential, hot-prefix[:percent[:keys]], own (each client has one), latest (sequential writes, reads favour recent keys), queue[:first] (puts append keys after --keys, deletes remove the oldest)"
     )]
     pub key_space: KeyDistribution,
 
@@ -333,13 +333,16 @@ impl Args {
                         no --rate, --requests or --warmup"
                 .to_owned());
         }
-        let is_plain = matches!(self.workload, WorkloadName::Put | WorkloadName::Range);
-        if self.cheap
-            && (!is_plain || self.key_size.saturating_add(self.val_size) > REQUEST_BYTES_MAX)
-        {
+        let is_large = self.key_size.saturating_add(self.val_size) > REQUEST_BYTES_MAX;
+        if self.cheap && (is_large || !self.sends_only(&[Kind::Put, Kind::Range, Kind::Delete])) {
             return Err(format!(
-                "--cheap is for put and range, with up to {REQUEST_BYTES_MAX} bytes"
+                "--cheap is for put, range and delete, with up to {REQUEST_BYTES_MAX} bytes"
             ));
+        }
+        if matches!(self.key_space, KeyDistribution::Queue { .. })
+            && (self.verify || !self.sends_only(&[Kind::Put, Kind::Delete]))
+        {
+            return Err("a queue is for put and delete, without --verify".to_owned());
         }
         if self.range_keys > self.keys() {
             return Err("--range-keys is more than --keys".to_owned());
@@ -354,6 +357,17 @@ impl Args {
             ));
         }
         if self.workload == WorkloadName::K8sCluster { self.check_cluster() } else { Ok(()) }
+    }
+
+    /// Whether the load consists of nothing but requests of these kinds.
+    fn sends_only(&self, kinds: &[Kind]) -> bool {
+        match (self.workload, &self.mix) {
+            (WorkloadName::Put, _) => kinds.contains(&Kind::Put),
+            (WorkloadName::Range, _) => kinds.contains(&Kind::Range),
+            (WorkloadName::Delete, _) => kinds.contains(&Kind::Delete),
+            (WorkloadName::Mix, Some(mix)) => mix.kinds().all(|kind| kinds.contains(&kind)),
+            _ => false,
+        }
     }
 
     fn check_cluster(&self) -> Result<(), String> {

@@ -102,6 +102,8 @@ pub struct Measurements {
     pub window: Duration,
     /// The window's time series.
     pub history: History,
+    /// The longest time between two successful requests of one thread.
+    pub longest_stop: Duration,
     /// CPU time used in the window; `None` if a server exited early.
     pub spent: Option<UsageDelta>,
     /// Each server's final and peak resident memory, in KiB.
@@ -280,7 +282,9 @@ impl<'a> Coordinator<'a> {
         self.report(report).map_err(write_error)?;
         let closed_at = self.closed_at.unwrap_or_else(Instant::now);
         let spent = self.opened.zip(self.closed).map(|(a, b)| UsageDelta::between(&a, &b));
+        let longest_stop = self.stats.iter().map(|stats| stats.longest_stop()).max();
         Ok(Measurements {
+            longest_stop: longest_stop.unwrap_or_default(),
             record: self.total,
             begun,
             history: self.history,

@@ -83,6 +83,7 @@ fn a_correct_server_passes_every_workload() {
         ("range --requests 50 --range-keys 10 --keys 100", 50),
         ("put --cheap --requests 1000 --clients 300 --conns 3 --threads 2 --val-size 4000", 1000),
         ("range --cheap --requests 200 --clients 7 --conns 2", 200),
+        ("mix --mix put=50,delete=50 --key-space queue --cheap --requests 200 --clients 7", 200),
         ("lease-keepalive --requests 200 --clients 7 --conns 2", 200),
         ("put --requests 100 --rate 2000 --clients 3 --arrivals poisson --verify", 100),
     ] {
@@ -235,7 +236,7 @@ fn the_html_page_embeds_the_json_result() {
     // Parse both sides, since a round trip can change a float's last digit.
     assert_eq!(data["result"], read(&report.json().to_string()));
     let sum = |name: &str| -> u64 {
-        let points = data["history"]["points"].as_array().unwrap();
+        let points = data["result"]["history"]["points"].as_array().unwrap();
         points.iter().map(|point| point[name].as_u64().unwrap()).sum()
     };
     assert_eq!((sum("ok"), sum("failed")), (490, 10));

@@ -245,6 +245,7 @@ impl Workload {
         let key = match kind {
             Kind::LeaseKeepalive => 0,
             Kind::Range => self.range_start(),
+            Kind::Delete => self.settings.picker.pick_to_delete(&mut self.random, self.client),
             _ => self.settings.picker.pick(&mut self.random, self.client),
         };
         let (rpc, framed, write) = match kind {

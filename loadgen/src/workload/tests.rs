@@ -42,6 +42,18 @@ fn mixes_are_parsed_and_invalid_ones_rejected() {
 }
 
 #[test]
+fn a_queue_appends_keys_and_deletes_the_oldest() {
+    let mix: Mix = "put=50,delete=50".parse().unwrap();
+    let mut workload = workload(settings(mix, "queue:7".parse().unwrap(), 100));
+    let mut expected = [107, 7];
+    for _ in 0..1000 {
+        let operation = workload.next(0).unwrap();
+        assert_eq!(operation.key, expected[operation.kind]);
+        expected[operation.kind] += 1;
+    }
+}
+
+#[test]
 fn a_mix_is_drawn_in_its_shares() {
     let mix: Mix = "put=70,range=20,delete=10".parse().unwrap();
     let mut workload = workload(settings(mix, KeyDistribution::Uniform, 100));
