@@ -1,7 +1,10 @@
-"""Measures how cored scales with its cores: the gain in throughput, and the CPU time of each thread.
+"""Measures how cored scales with its cores: the gain in throughput, on real and on slow CPUs, and the CPU time of each thread.
 
-The gain is that of a single member with default flags over one with --cores 1. The CPU times are those of a single member,
-and of the leader and a follower of three, also with more cores than CPUs. The row about lease grants needs h2load.
+The gain is that of a single member with default flags over one with --cores 1. Slow CPUs emulate a machine with more CPUs than
+this one; only they also run --baseline. The CPU times are those of a single member, and of the leader and a follower of three,
+also with more cores than CPUs. The row about lease grants needs h2load.
+
+Every member has 1 GiB, so that each measurement of saturated puts includes several checkpoints.
 """
 
 import os
@@ -12,16 +15,21 @@ import statistics
 import subprocess
 import time
 
+from common import slow_cpus
 from common.flags import integers
 from common.report import goal, number, ratio, table
-from common.servers import Servers, take_turns
-from common.system import CPUS
+from common.saturation import Writer, limited_servers
+from common.servers import take_turns
+from common.system import CPUS, thread_seconds
 from harness import until
 
 TITLE = "Scaling with cores"
-DURATION = "10 minutes"
-NEEDS = "h2load (Debian: nghttp2-client) for one row"
+DURATION = "20 minutes"
+NEEDS = "root, cgroups of version 1 for the slow CPUs, and h2load (Debian: nghttp2-client) for one row"
 
+MEMORY_MIB = 1024
+# With that memory, a checkpoint is due after about 70,000 puts.
+SATURATED_PUTS = 400_000
 ROLES = ["single", "leader", "follower"]
 KEY_COUNT = 40_000
 KEYS = f"--key-prefix /registry/pods/ --key-size 21 --keys {KEY_COUNT}"
@@ -52,18 +60,6 @@ ROWS = [
 ]
 
 
-def thread_seconds(pid):
-    """{thread ID: (name, CPU time)}"""
-    found = {}
-    for task in pathlib.Path(f"/proc/{pid}/task").iterdir():
-        try:
-            found[int(task.name)] = (task / "comm").read_text().strip(), int((task / "schedstat").read_text().split()[0]) / 1e9
-        except OSError:
-            # The thread has exited.
-            continue
-    return found
-
-
 class Run:
     """The loads on one cluster. Figures go to `figures[load, figure, role, cores]`."""
 
@@ -76,6 +72,7 @@ class Run:
         threads = max(1, cores // 2)
         threads = threads if members * cores + threads <= CPUS else 1
         self.puts = options.puts * threads
+        self.saturated_puts = options.saturated_puts * threads
         # So many requests in flight that each of 16 cores gets batches, as it would at its limit.
         self.saturating = f"--clients 4000 --conns {max(32, 2 * cores)} --threads {threads}"
         self.find_roles()
@@ -163,13 +160,16 @@ class Run:
         self.servers.wait_for_read(self.follower)
         self.read("failover", self.follower)
 
+    def finish_checkpoints(self):
+        """Keeps the checkpoint of earlier writes out of the next measurement, which does not write."""
+        for member in range(len(self.servers.processes)):
+            self.servers.post("maintenance/defragment", {}, member)
+
     def all_loads(self):
         seconds = self.options.seconds
         is_single = "single" in self.roles
         self.servers.load(self.leader, f"fill {KEYS} --clients 8")
-        for member in range(len(self.servers.processes)):
-            # Writes a checkpoint, which would otherwise fall into a measurement.
-            self.servers.post("maintenance/defragment", {}, member)
+        self.finish_checkpoints()
         time.sleep(seconds)
         self.measure("idle", self.idle)
         if is_single:
@@ -178,7 +178,8 @@ class Run:
             self.measure("moderate", self.requests(0, moderate, 10_000 * seconds))
         if self.cores > 1:
             self.spread()
-        self.measure("put", self.requests(self.leader, f"put {KEYS} {self.saturating}", self.puts))
+        self.measure("put", self.requests(self.leader, f"put {KEYS} {self.saturating}", self.saturated_puts))
+        self.finish_checkpoints()
         self.read("read", self.follower)
         if is_single:
             page = f"range {KEYS} --range-keys {KEY_COUNT} --limit 500 --clients 16 --conns 16"
@@ -223,7 +224,7 @@ def measure_rates(options, report):
         for configuration in take_turns(list(CONFIGURATIONS), round_index):
             name = f"{configuration.replace(' ', '-')}-{round_index + 1}"
             flags = CONFIGURATIONS[configuration] | {"auto_compaction_retention": "3s"}
-            with report.step(name), Servers(name, options.cored, 1, options.loadgen, **flags) as servers:
+            with report.step(name), limited_servers(name, options.cored, 1, options.loadgen, MEMORY_MIB, **flags) as servers:
                 servers.load(0, "fill")
                 for label, load, _ in GAINS:
                     result = servers.load(0, f"{load} --warmup {options.load_s}s --duration {options.load_s}s")
@@ -257,11 +258,59 @@ def gains(results):
     return table(heading, rows)
 
 
-def text(results, figures, counts):
-    body = (
-        f"## Throughput\n\nA single member with default flags, against one with `--cores 1`. Both have 100,000 keys with values of "
-        f"256 bytes, and compact every 3 s. They take turns, and the gain is the median of the rounds.\n\n{gains(results)}"
-    )
+def measure_slow_cpus(options, report):
+    """Returns the cost of a put, by server and number of CPUs."""
+    costs = {}
+    counts = sorted(set(options.slow_cpus) - {0})
+    if counts and not slow_cpus.is_supported():
+        report.problems.append("Slow CPUs were left out, because they need the cpu controller of cgroups of version 1")
+        return costs
+    for cpus in counts:
+        for server, binary in options.binaries.items():
+            name = f"{server}-{cpus}-slow-cpus"
+            flags = {"cores": cpus, "min_shards": cpus, "auto_compaction_retention": "10s"}
+            with report.step(name), limited_servers(name, binary, 1, options.loadgen, MEMORY_MIB, **flags) as servers:
+                writer = Writer(servers, options.slow_keys, clients=1000 * cpus, connections=4 * cpus)
+                # On slow CPUs, it would take many minutes to reach the steady state.
+                writer.fill()
+                writer.warm_up(3 * options.slow_seconds)
+                with slow_cpus.slow_cpus(servers.processes[0].pid, cpus):
+                    # The first writes still use the room that the fast checkpoints have left.
+                    writer.write(0.4 * options.slow_seconds)
+                    costs[server, cpus] = writer.measure(options.slow_seconds)
+                print(f"{name}: {costs[server, cpus]}", flush=True)
+            os.sync()
+    return costs
+
+
+def slow_gains(costs):
+    def gain(server, cpus):
+        if (server, 1) in costs and (server, cpus) in costs:
+            return costs[server, cpus].per_s / costs[server, 1].per_s
+        return None
+
+    rows = []
+    for (server, cpus), cost in sorted(costs.items()):
+        values = [cost.per_s, gain(server, cpus), cost.cpu_us, cost.outside_us, cost.written_per_byte, cost.longest_stop_ms]
+        rows.append([server, cpus, *map(number, values)])
+    heading = ["server", "CPUs", "puts per second", "gain", "CPU per put (µs)", "outside the cores", "written per byte", "longest stop (ms)"]
+    verdict = table(["slow CPUs", "measured", "goal", "met"], [goal("Puts with eight / with one", gain("cored", 8), "≥", 5)])
+    return f"{table(heading, rows)}\n{verdict}"
+
+
+def text(results, costs, figures, counts, options):
+    body = f"Every member has {MEMORY_MIB:,} MiB, and saturated puts are measured together with their checkpoints.\n"
+    if results:
+        body += (
+            f"\n## Throughput\n\nA single member with default flags, against one with `--cores 1`. Both have 100,000 keys with values "
+            f"of 256 bytes, and compact every 3 s. They take turns, and the gain is the median of the rounds.\n\n{gains(results)}"
+        )
+    if costs:
+        body += (
+            f"\n## Slow CPUs\n\nUniform puts in the steady state of a single member with {options.slow_keys:,} keys, which has a core "
+            f"and a shard for each CPU. Each thread gets at most {slow_cpus.PERCENT} % of a real CPU, and the member that much for each "
+            f"slow CPU. That makes every operation more expensive, so compare only these rows with each other.\n\n{slow_gains(costs)}"
+        )
     if counts:
         body += (
             f"\n## CPU time\n\nEach figure comes from one run, on {CPUS} CPUs. The store has {KEY_COUNT:,} keys with values of 256 "
@@ -273,21 +322,27 @@ def text(results, figures, counts):
 
 def add_flags(parser):
     parser.add_size("--cores", integers, default="1,2,4,8,16", quick="1,2", help="the numbers of cores for the CPU times; 0 for none")
-    parser.add_size("--rounds", int, default=5, quick=1, help="how often the gain is measured")
+    parser.add_size("--rounds", int, default=5, quick=1, help="how often the gain is measured; 0 for never")
+    parser.add_size("--slow-cpus", integers, default="1,2,4,8", quick="1,2", help="the numbers of slow CPUs; 0 for none")
+    parser.add_size("--slow-keys", int, default=1_000_000, quick=10_000, help="the keys of the store on slow CPUs")
+    parser.add_size("--slow-seconds", float, default=40, quick=0.5, help="the length of a measurement on slow CPUs")
+    parser.add_baseline()
 
 
 def run(options, report):
     counts = sorted(set(options.cores) - {0})
     options.puts = 4000 if options.quick else 80_000
+    options.saturated_puts = 4000 if options.quick else SATURATED_PUTS
     options.seconds = 0.1 if options.quick else 2
     options.spread_s = 0.5 if options.quick else 8
     options.load_s = 0.3 if options.quick else 5
     results = measure_rates(options, report)
+    costs = measure_slow_cpus(options, report)
     figures = {}
     for cores in counts:
         for members in 1, 3:
             name = f"{members}-members-{cores}-cores"
             flags = {"cores": cores, "warning_unary_request_duration": "60s"}
-            with report.step(name), Servers(name, options.cored, members, options.loadgen, **flags) as servers:
+            with report.step(name), limited_servers(name, options.cored, members, options.loadgen, MEMORY_MIB, **flags) as servers:
                 Run(servers, cores, options, figures).all_loads()
-    return text(results, figures, counts)
+    return text(results, costs, figures, counts, options)

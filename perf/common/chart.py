@@ -54,6 +54,38 @@ def log_chart(title, x_label, lines, base, reference=None):
     return "\n".join([header, *parts, "</svg>\n"])
 
 
+def time_chart(title, x_label, lines):
+    """Returns a chart whose axes are linear and start at zero. `lines` is {name: [(x, y)]}."""
+
+    def ticks(values):
+        highest = max(*values, 1)
+        power = 10 ** math.floor(math.log10(highest / 5))
+        step = next(factor * power for factor in (1, 2, 5, 10) if 6 * factor * power >= highest)
+        return [step * index for index in range(math.ceil(highest / step) + 1)]
+
+    points = [point for line in lines.values() for point in line]
+    x_ticks = ticks([x for x, _ in points])
+    y_ticks = ticks([y for _, y in points])
+
+    def x(value):
+        return round(70 + 480 * value / x_ticks[-1])
+
+    def y(value):
+        return round(210 - 170 * value / y_ticks[-1])
+
+    parts = ['<rect width="640" height="260" fill="white"/>', f'<text x="70" y="22" font-weight="bold">{title}</text>',
+             f'<text x="310" y="250" text-anchor="middle">{x_label}</text>']  # fmt: skip
+    for value in y_ticks:
+        parts.append(f'<path d="M70 {y(value)}H550" stroke="#ddd"/><text x="62" y="{y(value) + 4}" text-anchor="end">{value:,.8g}</text>')
+    parts += [f'<text x="{x(value)}" y="230" text-anchor="middle">{value:,.8g}</text>' for value in x_ticks]
+    for place, ((name, line), color) in enumerate(zip(lines.items(), COLORS)):
+        corners = " ".join(f"{x(across)},{y(up)}" for across, up in line)
+        parts.append(f'<polyline points="{corners}" fill="none" stroke="{color}" stroke-width="1.5"/>')
+        parts.append(f'<text x="565" y="{50 + 22 * place}" fill="{color}">{name}</text>')
+    header = '<svg xmlns="http://www.w3.org/2000/svg" width="640" height="260" font-family="sans-serif" font-size="13">'
+    return "\n".join([header, *parts, "</svg>\n"])
+
+
 def dot_chart(title, names, labels, panels):
     """Returns a chart that compares two servers, with one row for each label and a logarithmic axis.
 

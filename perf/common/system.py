@@ -58,6 +58,18 @@ def thread_names(pid):
     return names
 
 
+def thread_seconds(pid):
+    """{thread ID: (name, CPU time)}"""
+    found = {}
+    for task in pathlib.Path(f"/proc/{pid}/task").iterdir():
+        try:
+            found[int(task.name)] = (task / "comm").read_text().strip(), int((task / "schedstat").read_text().split()[0]) / 1e9
+        except OSError:
+            # The thread has exited.
+            continue
+    return found
+
+
 def device_written_kib(directory):
     """What all processes have written to the device that holds the directory."""
     device = os.stat(directory).st_dev
