@@ -57,5 +57,6 @@ mod ten_years;
 mod tenants;
 mod terms;
 mod tls;
+mod unread_keys;
 mod upgrade;
 mod waiting;

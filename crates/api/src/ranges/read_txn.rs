@@ -119,8 +119,12 @@ impl Api {
                     Parts::of(range_response(header, body))
                 }
                 RangeResult::Whole(RangeReply { count, .. }) => {
-                    let rows =
-                        LargeRange { request: Arc::new(range.clone()), pin, count: Some(count) };
+                    let rows = LargeRange {
+                        request: Arc::new(range.clone()),
+                        pin,
+                        count: Some(count),
+                        row_bytes: None,
+                    };
                     Parts::range(&self.queue, header, rows, Some(&at.meter), held).await?
                 }
                 RangeResult::Large(rows) => {

@@ -345,6 +345,7 @@ impl RequestQueue {
             slots.remove(&id.number);
         } else {
             slot.state = State::Abandoned;
+            slot.held.abandon();
             self.push(|inbox| inbox.abandoned.push(id));
         }
     }

@@ -305,8 +305,12 @@ impl ResponseBuilder<'_> {
             ..=0 => Arc::clone(&self.before),
             at => ResponseBuilder::pin(self.api, Revision(at))?,
         };
-        let rows =
-            LargeRange { request: Arc::new(request.clone()), pin, count: Some(counted.count) };
+        let rows = LargeRange {
+            request: Arc::new(request.clone()),
+            pin,
+            count: Some(counted.count),
+            row_bytes: None,
+        };
         Parts::range(&self.api.queue, counted.header, rows, Some(&self.meter), &mut self.held).await
     }
 
@@ -325,7 +329,8 @@ impl ResponseBuilder<'_> {
                 range_end: end.unwrap_or_else(|| vec![0]).into(),
                 ..Default::default()
             });
-            let rows = LargeRange { request, pin: Arc::clone(&self.before), count: None };
+            let rows =
+                LargeRange { request, pin: Arc::clone(&self.before), count: None, row_bytes: None };
             parts
                 .add_rows(&self.api.queue, rows_key, rows, Some(&self.meter), &mut self.held)
                 .await?;

@@ -4,6 +4,7 @@ mod leadership;
 pub(crate) mod memory;
 mod model;
 mod moves;
+mod one_key;
 mod read_limits;
 mod ttls;
 

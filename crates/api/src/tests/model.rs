@@ -230,12 +230,14 @@ impl Model {
     fn range(&self, range: pb::RangeRequest) -> ReplyBody {
         let at = if range.revision > 0 { Revision(range.revision) } else { self.state.current };
         let keys = KeyRange::from_request(&range.key, &range.range_end);
-        let limits = ReadLimits::of(&range);
-        match self.shard_at(at).range(&range, &keys, at, Coverage::Whole, limits) {
+        let limits = ReadLimits::within(&range, self.allowance);
+        let mut shard = self.shard_at(at);
+        match shard.range(&range, &keys, at, Coverage::Whole, limits) {
             Ok(rows) => {
                 ReplyBody::Range(RangeReply { kvs: rows.kvs, more: rows.more, count: rows.count })
             }
             Err(RangeTooLarge { count }) => ReplyBody::LargeRange(LargeRange {
+                row_bytes: shard.row_bytes(&range, at),
                 request: Arc::new(range),
                 pin: Arc::new(at),
                 count,

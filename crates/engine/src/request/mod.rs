@@ -34,7 +34,7 @@ pub struct RequestId {
     /// The auth revision at which the request was authorized. Checked again on execution.
     pub permit: Permit,
     /// For a write: the limits of this attempt, such as how much memory the client's member has
-    /// reserved for the rows of the reply.
+    /// reserved for the rows of the reply. For the read of one key, see [`ReadLimits::within`].
     pub allowance: Allowance,
 }
 

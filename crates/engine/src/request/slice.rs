@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
+use cored_store::txn::Allowance;
 use cored_store::types::{KeyRange, Revision};
 
 use crate::order::Pin;
@@ -28,12 +29,24 @@ pub struct ReadLimits {
 impl ReadLimits {
     /// For a single-key request.
     pub const KEY: ReadLimits = ReadLimits { keys: 1, bytes: 64 << 10 };
+    /// For a single-key request whose client's core has reserved no memory for the row. With its
+    /// header, the response stays below the 4 KiB that are counted with every stream.
+    pub const SMALL_KEY: ReadLimits = ReadLimits { keys: 1, bytes: (4 << 10) - 128 };
     /// For a request with a `range_end`. Such a step takes about half a millisecond: 1,000 keys of
     /// 256 bytes take 300 µs.
     pub const RANGE: ReadLimits = ReadLimits { keys: 2048, bytes: 1 << 20 };
 
     pub fn of(range: &pb::RangeRequest) -> ReadLimits {
         if range.range_end.is_empty() { ReadLimits::KEY } else { ReadLimits::RANGE }
+    }
+
+    /// Like [`ReadLimits::of`], but a small `allowance` admits only a small row of a single key.
+    #[inline]
+    pub fn within(range: &pb::RangeRequest, allowance: Allowance) -> ReadLimits {
+        if range.range_end.is_empty() && allowance.is_small() {
+            return ReadLimits::SMALL_KEY;
+        }
+        ReadLimits::of(range)
     }
 }
 
@@ -44,6 +57,8 @@ pub struct LargeRange {
     pub pin: Pin,
     /// The number of keys in the range, or `None` if counting requires reading them all.
     pub count: Option<i64>,
+    /// The size of the row, if the request names a single key and a shard has looked that up.
+    pub row_bytes: Option<usize>,
 }
 
 impl LargeRange {

@@ -108,8 +108,8 @@ impl Shard {
         &mut self,
         request: &pb::RangeRequest,
         at: Revision,
+        limits: ReadLimits,
     ) -> Result<Rows, RangeTooLarge> {
-        let limits = ReadLimits::of(request);
         if !request.range_end.is_empty() || request.count_only || txn::is_filtered(request) {
             let keys = KeyRange::from_request(&request.key, &request.range_end);
             return self.range(request, &keys, at, Coverage::Whole, limits);
@@ -125,6 +125,16 @@ impl Shard {
         let mut kvs = BytesMut::with_capacity(field_bytes(len) as usize);
         self.store.read_with(version, |row| row.put_field(KVS_TAG, len, &mut kvs));
         Ok(Rows { kvs, rows: 1, count: 1, ..Rows::default() })
+    }
+
+    /// The size of the row that a request for a single key returns at revision `at`, without reading
+    /// its value. `None` for any other request, and if the key does not exist.
+    pub fn row_bytes(&self, request: &pb::RangeRequest, at: Revision) -> Option<usize> {
+        if !request.range_end.is_empty() {
+            return None;
+        }
+        let version = self.store.get_at(&request.key, at)?;
+        Some(txn::visible_row(request, version).kv_len())
     }
 
     /// Reads `keys`, which this shard must own, at revision `at`. Fails if that exceeds `limits`.

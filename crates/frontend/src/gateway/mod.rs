@@ -8,7 +8,7 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use cored_api::shares::memory::Reservation;
+use cored_api::shares::memory::{Reservation, UNCHARGED_BYTES};
 use cored_api::status::{Code, Status};
 use cored_api::stream;
 use cored_api::{Call, Caller, Response as Message};
@@ -95,13 +95,18 @@ async fn unary<C: Service, B: IncomingBody>(
         if progress.is_err() && values.is_unread {
             values.skip_rest().await;
         }
-        let (response, held) = match progress?.response().await? {
+        let (response, mut held) = match progress?.response().await? {
             Message::Whole(response, held) => (response, held),
             Message::Large(large) => return Ok(Err(large)),
         };
-        let mut json = BytesMut::with_capacity(2 * response.len() + 256);
-        write::message(&response, forms.output, forms.encoding, &mut json)
-            .map_err(encoding_status)?;
+        let mut json = to_json(&response, forms)?;
+        // A small response has no memory of its own, but its text can be several times as large.
+        let json_bytes = json.capacity();
+        if response.len() <= UNCHARGED_BYTES && !held.try_grow_to(json_bytes) {
+            drop(json);
+            held.grow_to(json_bytes).await;
+            json = to_json(&response, forms)?;
+        }
         Ok::<_, Status>(Ok((json, held)))
     };
     let timeout = async {
@@ -128,6 +133,12 @@ async fn unary<C: Service, B: IncomingBody>(
             failed(&status)
         }
     }
+}
+
+fn to_json(response: &[u8], forms: JsonSchema) -> Result<BytesMut, Status> {
+    let mut json = BytesMut::with_capacity(2 * response.len() + 256);
+    write::message(response, forms.output, forms.encoding, &mut json).map_err(encoding_status)?;
+    Ok(json)
 }
 
 async fn streaming<C: Service, B: IncomingBody>(

@@ -33,6 +33,9 @@ pub struct Allowance(u8);
 impl Allowance {
     pub const NONE: Allowance = Allowance(0);
 
+    /// The least of the small allowances.
+    pub const SMALLEST: Allowance = Allowance(Allowance::SMALL | 1);
+
     /// The bits of [`Allowance::code`] that can be set.
     pub const CODE_MASK: u8 = 0x3f;
 

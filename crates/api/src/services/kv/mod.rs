@@ -2,6 +2,8 @@
 //! validate, submit one engine request, and encode its reply into an exactly sized buffer. The engine
 //! returns a range's rows already encoded.
 
+mod one_key;
+
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -56,7 +58,7 @@ fn growth_bytes(request: &Request) -> u64 {
 
 impl Api {
     /// Checks a Put, Range, DeleteRange or Txn in etcd's order, and submits it to the engine. Its
-    /// reply goes to [`Api::finish_kv`]. `retry` is set once a write has exceeded an allowance.
+    /// reply goes to [`Api::finish_kv`]. `retry` is set once an earlier attempt has exceeded its allowance.
     /// `decoded` receives the charge for a transaction's operations.
     ///
     /// The rare paths are boxed, to keep this future small.
@@ -132,6 +134,12 @@ impl Api {
         len_bytes: usize,
         retry: Option<Allowance>,
     ) -> Reservation {
+        if let Request::Range(range) = request
+            && retry.is_none()
+            && let Some(held) = self.admit_unreserved(call, range)
+        {
+            return held;
+        }
         let (bytes, allowance) = match request {
             Request::Range(range) => (ReadLimits::of(range).bytes, Allowance::NONE),
             write => {
@@ -194,6 +202,9 @@ impl Api {
         let status = match replied {
             Ok((Reply { revision, body: ReplyBody::LargeRange(range) }, held)) => {
                 drop(held);
+                if let Some(row_bytes) = one_key::whole_row_bytes(call, &range) {
+                    return self.row_response(call, message, revision, range, row_bytes).await;
+                }
                 return self.large_response(call, revision, range).await;
             }
             Ok((Reply { revision, body: ReplyBody::Range(rows) }, held))
@@ -275,7 +286,12 @@ impl Api {
         }
         let revision = if request.revision > 0 { Revision(request.revision) } else { current };
         let pin = self.settings.pins.pin(revision)?;
-        Some(LargeRange { request: Arc::new(request), pin, count: Some(reply.count) })
+        Some(LargeRange {
+            request: Arc::new(request),
+            pin,
+            count: Some(reply.count),
+            row_bytes: None,
+        })
     }
 
     /// [`Api::start_kv`] and [`Api::finish_kv`], for a call that has a task anyway.

@@ -46,6 +46,10 @@ const RESERVED_DIVISOR: usize = 2;
 /// more is not spare even if it is alone.
 const AWAITED_SPARE_DIVISOR: usize = 4;
 
+/// After a read of one key has found a row that needs memory, this many further reads of its connection
+/// expect one too. A connection that reads only such rows then takes a second step for 0.1 % of them.
+const LARGE_READS_EXPECTED: u16 = 1024;
+
 const EXHAUSTED: Status = Status::fixed(Code::ResourceExhausted, "etcdserver: too many requests");
 
 /// What memory is charged to; see [`Pools`].
@@ -100,6 +104,8 @@ struct Holder {
     partial: RefCell<BTreeMap<u64, request::Entry>>,
     receiving: Progress,
     sending: Progress,
+    /// Counts down from [`LARGE_READS_EXPECTED`].
+    large_reads: Cell<u16>,
     /// Set once the connection must be closed.
     is_stalled: Cell<bool>,
     /// Wakes the connection's task.
@@ -115,10 +121,12 @@ pub struct Reservation {
     bytes: usize,
     /// How much of its connection's [`Progress`] it accounts for.
     awaited_bytes: usize,
-    /// What the engine lets a write with this reservation produce.
+    /// What the engine lets a request with this reservation produce.
     pub(crate) allowance: Allowance,
     /// Whether its call needs no quorum.
     is_local: bool,
+    /// Whether it is from [`Account::admit_unreserved`].
+    is_unreserved: bool,
 }
 
 impl Memory {
@@ -162,6 +170,7 @@ impl Memory {
             partial: RefCell::default(),
             receiving: Progress::default(),
             sending: Progress::default(),
+            large_reads: Cell::new(0),
             is_stalled: Cell::new(false),
             task: RefCell::default(),
         })))
@@ -271,6 +280,42 @@ impl Account {
             held.resize(bytes);
         }
         held
+    }
+
+    /// Returns an empty reservation for the read of one key, whose row is then counted with its stream.
+    /// Returns `None` if the read should reserve memory instead:
+    ///
+    /// - The connection exceeds its share, for example with [abandoned](Reservation::abandon) reads.
+    /// - It [expects](Account::expect_large_rows) a large row, and the memory for one is free.
+    #[inline]
+    pub(crate) fn admit_unreserved(&self, is_local: bool) -> Option<Reservation> {
+        let holder = self.0.as_ref()?;
+        if holder.large_reads.get() > 0 {
+            holder.large_reads.update(|reads| reads - 1);
+            let class = if is_local { Class::Local } else { Class::Response };
+            if holder.admit_now(class, ReadLimits::KEY.bytes).is_some() {
+                return None;
+            }
+        }
+        if !holder.account(Class::Connection).may_hold(UNCHARGED_BYTES) {
+            return None;
+        }
+        Some(Reservation {
+            account: self.clone(),
+            class: Class::Response,
+            bytes: 0,
+            awaited_bytes: 0,
+            allowance: Allowance::SMALLEST,
+            is_local,
+            is_unreserved: true,
+        })
+    }
+
+    /// Notes that a read has needed a second step, because it had no memory for its row.
+    pub(crate) fn expect_large_rows(&self) {
+        if let Some(holder) = &self.0 {
+            holder.large_reads.set(LARGE_READS_EXPECTED);
+        }
     }
 
     /// Reserves `bytes` for a lease renewal. Other clients can exhaust the pool with responses that
@@ -388,6 +433,16 @@ impl Reservation {
     /// Waits until the window of the connection's owner has room; see [`Share::enter`].
     pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
         self.account.share()?.enter(self.is_local, work).await
+    }
+
+    /// Called when a call ends before the engine has replied. The row of a read without a reservation
+    /// is then no longer counted with a stream, but may wait in the engine for a quorum. Its connection
+    /// and its owner are charged for it until then, even if the connection is closed.
+    pub(crate) fn abandon(&mut self) {
+        if self.is_unreserved {
+            self.class = Class::Connection;
+            self.resize(UNCHARGED_BYTES);
+        }
     }
 
     /// Resizes the reservation to the response's actual size. From now on it waits for the client.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::probe::{probe, probe_if};
-use cored_store::txn::TxnError;
+use cored_store::txn::{self, TxnError};
 use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
 use cored_store::watch::{Encode, Event};
 
@@ -101,15 +101,28 @@ fn read_range(
     core.control.auth.admit(origin.id.permit)?;
     let watermark = core.revision();
     let revision = read_revision(request, watermark, core.control.compacted)?;
-    let rows = core.lanes[index].shard.whole_range(request, revision);
-    spend_range(&mut core.turn.meter, &rows);
+    let limits = ReadLimits::within(request, origin.id.allowance);
+    let rows = core.lanes[index].shard.whole_range(request, revision, limits);
+    if rows.is_err() && request.range_end.is_empty() && !txn::is_filtered(request) {
+        // Finding that one key's row is too large takes only a lookup.
+        core.turn.meter.spend(1, 0);
+    } else {
+        spend_range(&mut core.turn.meter, &rows);
+    }
     match rows {
         Ok(rows) => {
             let reply = RangeReply { kvs: rows.kvs, more: rows.more, count: rows.count };
             Ok(Reply { revision: watermark, body: ReplyBody::Range(reply) })
         }
         Err(RangeTooLarge { count }) => {
-            pin_large_range(core, Arc::new(request.clone()), watermark, revision, count)
+            let mut reply =
+                pin_large_range(core, Arc::new(request.clone()), watermark, revision, count)?;
+            if let ReplyBody::LargeRange(large) = &mut reply.body
+                && large.count == Some(1)
+            {
+                large.row_bytes = core.lanes[index].shard.row_bytes(request, *large.pin);
+            }
+            Ok(reply)
         }
     }
 }
@@ -233,7 +246,7 @@ pub fn pin_large_range(
 ) -> Result<Reply, Error> {
     loop {
         if let Some(pin) = core.order.pins().pin(at) {
-            let body = ReplyBody::LargeRange(LargeRange { request, pin, count });
+            let body = ReplyBody::LargeRange(LargeRange { request, pin, count, row_bytes: None });
             return Ok(Reply { revision: watermark, body });
         }
         // Another core has collected garbage since the watermark was loaded, so `at` is no longer

@@ -1,4 +1,4 @@
-//! A write that exceeds its allowance is rejected, and has no effect.
+//! A write that exceeds its allowance is rejected, and has no effect. A read returns no row.
 
 use cored_store::txn::{Allowance, TxnError};
 use pb::request_op::Request as Op;
@@ -10,12 +10,16 @@ use crate::order::{MemoryState, MemoryUse};
 
 impl Node {
     fn call_within(&mut self, allowance: Allowance, request: Request) -> Result<Revision, Error> {
+        self.reply_within(allowance, request).map(|reply| reply.revision)
+    }
+
+    fn reply_within(&mut self, allowance: Allowance, request: Request) -> Result<Reply, Error> {
         let number = self.next;
         self.next += 1;
         let id = RequestId { allowance, ..RequestId::of_member(number) };
         self.turn(0, vec![Input::Request(id, request)]);
         self.settle();
-        self.replies.remove(&(0, number)).expect("a reply").map(|reply| reply.revision)
+        self.replies.remove(&(0, number)).expect("a reply")
     }
 }
 
@@ -143,4 +147,22 @@ fn a_leader_that_is_short_of_memory_accepts_small_writes_beside_large_ones() {
     };
     let accepted = [3 << 20, 3 << 20, 3 << 20, 8].map(&mut is_accepted);
     assert_eq!(accepted, [true, true, false, true]);
+}
+
+#[test]
+fn a_read_with_a_small_allowance_returns_only_the_size_of_a_larger_row() {
+    let mut node = two();
+    node.put(0, "a", "small");
+    node.put(0, "b", &"v".repeat(60_000));
+    // A filter takes another path through the shard.
+    for min_mod_revision in [0, 1] {
+        let mut get = |key: &'static str| {
+            let range =
+                pb::RangeRequest { key: key.into(), min_mod_revision, ..Default::default() };
+            node.reply_within(Allowance::SMALLEST, Request::Range(range)).expect("a reply")
+        };
+        assert!(matches!(get("a").body, ReplyBody::Range(rows) if rows.count == 1));
+        let ReplyBody::LargeRange(large) = get("b").body else { panic!("the row was returned") };
+        assert!(matches!(large.row_bytes, Some(60_000..60_100)), "{large:?}");
+    }
 }

@@ -154,7 +154,7 @@ fn later_writes_do_not_make_the_pages_of_a_list_expensive() {
     assert_eq!(count(&mut shard, "0", at), Err(RangeTooLarge { count: None }));
     let pins = Arc::new(crate::order::Pins::default());
     let (request, pin) = (Arc::new(everything()), pins.pin(at).expect("nothing is collected"));
-    let large = crate::request::LargeRange { request, pin, count: None };
+    let large = crate::request::LargeRange { request, pin, count: None, row_bytes: None };
     let mut next = Some(b"0".to_vec());
     while let Some(start) = next {
         let mut slice = large.slice(KeyRange { start, end: None });

@@ -132,8 +132,8 @@ fn a_call_that_exceeds_its_share_waits_for_memory() {
     }
     let caller = Caller { memory: account.clone(), ..Caller::default() };
     let call = Call { arrived: Some(bench.began), ..Call::new(Method::Range, caller) };
-    let request = pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
-    let receive = async |_| Ok(Bytes::from(request));
+    let request = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let receive = async |_| Ok(Bytes::from(request.encode_to_vec()));
     let mut call = Box::pin(Rc::clone(&bench.world.api).unary(call, receive));
     assert!(call.as_mut().poll(&mut cx).is_pending());
     hold_fault(2 * slow_requests::DURATION_MIN);
