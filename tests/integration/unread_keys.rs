@@ -69,7 +69,9 @@ fn attack(member: &Member, has_quorum: bool) {
             expected += READS_PER_CONNECTION;
         }
     }
-    wait_until("all reads have started", || started_reads(port) >= expected);
+    // After five seconds, the member closes the connections that the attacker's other ones wait for.
+    let has_closed = || member.process.output.text().contains("closing a connection");
+    wait_until("all reads have started", || started_reads(port) >= expected || has_closed());
     grpc::runtime().block_on(async {
         let other = Ipv4Addr::new(127, 0, 0, 2);
         let connection = grpc::connect_from(other, port, 65_535).await.unwrap();

@@ -1,8 +1,11 @@
 //! The memory of the reads of one key. A paused model stands for a leader that waits for its quorum.
 
+use std::time::Duration;
+
 use cored_engine::request::{Error, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::txn::TxnError;
+use futures_lite::future::{block_on, poll_once};
 use prost::Message as _;
 
 use super::double::{Call, World};
@@ -155,4 +158,19 @@ fn the_reads_of_one_client_leave_room_for_the_calls_of_others() {
     let calls: Vec<_> = (0..100).map(|_| start(&mut world, &account, &get())).collect();
     assert!(world.queue.in_flight() < IN_FLIGHT_MAX / 2 + 100);
     assert!(calls.iter().all(|call| world.outcome(call).is_none()), "the rest wait");
+}
+
+#[test]
+fn unread_rows_that_overtake_other_responses_stay_out_of_the_pool() {
+    const LARGER_POOL_BYTES: usize = 4 * POOL_BYTES;
+    let mut memory = TestMemory::new(LARGER_POOL_BYTES, Duration::MAX);
+    memory.others = None;
+    let account = memory.account();
+    let mut unread = Vec::new();
+    while let Some(held) = block_on(poll_once(account.reserve(40_000))) {
+        unread.push(held.start_sending(40_000));
+        assert!(account.held_bytes() < LARGER_POOL_BYTES, "after {} rows", unread.len());
+    }
+    assert!(unread.len() * 40_000 > 2 * LARGER_POOL_BYTES, "some have overtaken");
+    assert!(block_on(poll_once(memory.account().reserve(40_000))).is_some());
 }

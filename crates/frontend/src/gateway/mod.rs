@@ -8,7 +8,7 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use cored_api::shares::memory::{Reservation, UNCHARGED_BYTES};
+use cored_api::shares::memory::Reservation;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
 use cored_api::{Call, Caller, Response as Message};
@@ -100,11 +100,12 @@ async fn unary<C: Service, B: IncomingBody>(
             Message::Large(large) => return Ok(Err(large)),
         };
         let mut json = to_json(&response, forms)?;
-        // A small response has no memory of its own, but its text can be several times as large.
+        // The text can be several times as large as the response. If that is outside the pool, nothing
+        // else limits how many such texts a client leaves unread.
         let json_bytes = json.capacity();
-        if response.len() <= UNCHARGED_BYTES && !held.try_grow_to(json_bytes) {
+        if held.is_outside_pool() && !held.try_grow_to(json_bytes) {
             drop(json);
-            held.grow_to(json_bytes).await;
+            held = held.reserve_beside(json_bytes).await;
             json = to_json(&response, forms)?;
         }
         Ok::<_, Status>(Ok((json, held)))

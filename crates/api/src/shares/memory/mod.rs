@@ -127,6 +127,10 @@ pub struct Reservation {
     is_local: bool,
     /// Whether it is from [`Account::admit_unreserved`].
     is_unreserved: bool,
+    /// Whether it has [overtaken](Holder::overtakes) its connection's responses. It then never enters
+    /// the pool, where the connection has no room left. Otherwise it would free the connection's memory
+    /// for the next one, and a client that receives nothing could overdraw the pool without a bound.
+    has_overtaken: bool,
 }
 
 impl Memory {
@@ -274,7 +278,10 @@ impl Account {
             let class = if is_local { Class::Local } else { Class::Response };
             held.class = match holder.admit_now(class, bytes) {
                 Some(class) => class,
-                None if holder.overtakes(bytes) => Class::Connection,
+                None if holder.overtakes(bytes) => {
+                    held.has_overtaken = true;
+                    Class::Connection
+                }
                 None => Box::pin(holder.wait(class, bytes)).await,
             };
             held.resize(bytes);
@@ -308,6 +315,7 @@ impl Account {
             allowance: Allowance::SMALLEST,
             is_local,
             is_unreserved: true,
+            has_overtaken: false,
         })
     }
 
@@ -417,6 +425,17 @@ impl Reservation {
         }
     }
 
+    /// Whether it holds nothing of the pool. Only then may its call wait for another reservation.
+    pub fn is_outside_pool(&self) -> bool {
+        self.bytes == 0 || self.class == Class::Connection
+    }
+
+    /// Waits for `bytes` more for the same call, while this reservation stays.
+    pub async fn reserve_beside(&self, bytes: usize) -> Reservation {
+        assert!(self.is_outside_pool(), "calls that hold the pool would wait for each other");
+        self.account.reserve_for(self.is_local, bytes).await
+    }
+
     /// Whether the reservation has `bytes`, which may be more than one response may reserve.
     pub(crate) fn covers(&self, bytes: usize) -> bool {
         self.is_none() || bytes <= self.bytes
@@ -466,7 +485,7 @@ impl Reservation {
     /// Otherwise they stay in the pool.
     fn keep(&mut self, bytes: usize, always_bytes: usize) {
         let Some(holder) = &self.account.0 else { return };
-        if bytes <= always_bytes.max(holder.spare()) {
+        if self.has_overtaken || bytes <= always_bytes.max(holder.spare()) {
             self.class = Class::Connection;
         } else {
             if self.class == Class::Connection {
