@@ -25,7 +25,7 @@ pub const BUGS: &[(&str, &str)] = &[
     ("accepted a deposed leader", "a member ignores the term of a copied checkpoint"),
     ("missed a membership change", "a newer membership is not sent"),
     ("An invalid message", "peer messages are not validated"),
-    ("Each crash during a checkpoint", "the write limit ignores the versions"),
+    ("Each crash during a checkpoint", "the write controller ignores the versions"),
     ("manifest without its blocks", "a manifest is published before the name of its"),
     ("learned of its removal in a handshake", "the handshake reports a removal"),
     ("followed a restored source", "a standby takes an equal HashKV for the same history"),
@@ -122,9 +122,9 @@ pub const MALFORMED: &[Mutant] = &[Mutant {
 
 /// Run with clients that write at full speed.
 pub const LOAD: &[Mutant] = &[Mutant {
-    name: "the write limit ignores the versions that a checkpoint has frozen",
+    name: "the write controller ignores the versions that a checkpoint has frozen",
     rule: "load",
-    file: "crates/engine/src/engine/checkpoint/write_limit.rs",
-    replace: "let Growth { log_bytes, memory_bytes } = grown;",
-    with: "let (Growth { log_bytes, memory_bytes, .. }, frozen) = (grown, Growth::default());",
+    file: "crates/engine/src/engine/checkpoint/controller.rs",
+    replace: "let frozen = policy.frozen();",
+    with: "let frozen = Growth::default();",
 }];

@@ -14,9 +14,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "writes are not throttled while a checkpoint is built",
         rule: "load",
-        file: "crates/engine/src/engine/checkpoint/throttle.rs",
-        replace: "if stage.is_building() {",
-        with: "if stage.is_building() && false {",
+        file: "crates/engine/src/engine/checkpoint/controller.rs",
+        replace: "if stage.is_building() && used_percent",
+        with: "if false && stage.is_building() && used_percent",
     },
 ];
 

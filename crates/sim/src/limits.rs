@@ -1,5 +1,6 @@
 //! A member's limits and sizes, which the seed draws.
 
+use cored_engine::Memory;
 use cored_proto::compaction::Retention;
 use cored_store::limits::Limits;
 use cored_store::mvcc::checkpoint::ValueSettings;
@@ -34,6 +35,8 @@ pub(super) struct Sizes {
     pub(super) log_bytes: u64,
     /// Bytes of new versions that trigger a checkpoint.
     pub(super) memory_bytes: u64,
+    /// The budget for stored data. New versions may borrow from it.
+    pub(super) stored_bytes_max: u64,
     pub(super) segment_bytes: usize,
     pub(super) group_bytes: usize,
     pub(super) seal_after_ms: u64,
@@ -71,6 +74,7 @@ impl Sizes {
             },
             log_bytes,
             memory_bytes: log_bytes / 16,
+            stored_bytes_max: u64::MAX,
             segment_bytes,
             group_bytes: segment_bytes / 4,
             // Much less than in the server, so that faults often hit a seal.
@@ -97,7 +101,7 @@ impl Sizes {
 
     /// Sizes for load runs. With large values the log threshold is hit first, and with small ones
     /// the memory threshold.
-    pub(super) fn large(has_large_values: bool) -> Sizes {
+    pub(super) fn large(has_large_values: bool, members: usize) -> Sizes {
         let (log_bytes, memory_bytes) =
             if has_large_values { (8 << 20, 256 << 20) } else { (256 << 20, 4 << 20) };
         Sizes {
@@ -109,6 +113,9 @@ impl Sizes {
             has_priorities: false,
             log_bytes,
             memory_bytes,
+            // A follower can borrow about half a threshold from this. A single member must stay
+            // within its budget even if it could borrow any amount.
+            stored_bytes_max: if members > 1 { 2 * memory_bytes } else { u64::MAX },
             segment_bytes: 1 << 20,
             group_bytes: 64 << 10,
             seal_after_ms: cored_wal::Options::default().seal_after_ms,
@@ -131,6 +138,7 @@ impl Sizes {
             has_priorities: false,
             log_bytes: 1 << 30,
             memory_bytes: 1 << 30,
+            stored_bytes_max: u64::MAX,
             segment_bytes: 128 << 10,
             group_bytes: 32 << 10,
             seal_after_ms: cored_wal::Options::default().seal_after_ms,
@@ -160,6 +168,11 @@ impl Sizes {
     /// Whether the clients can fill a lane, which then rejects their writes.
     pub(super) fn limits_in_flight_records(self) -> bool {
         self.limits.in_flight_bytes < Limits::SERVER.in_flight_bytes
+    }
+
+    /// The engine's budgets, without a fault.
+    pub(super) fn memory(self) -> Memory {
+        Memory { stored_bytes_max: self.stored_bytes_max, ..Memory::ample(self.memory_bytes) }
     }
 
     pub(super) fn suit_large_values(self) -> bool {

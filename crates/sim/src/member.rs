@@ -128,7 +128,7 @@ impl Core {
         let entries = probe::visited_entries();
         match self.phase {
             Phase::Resting => {
-                if self.wants_turn() {
+                if self.wants_turn() || now_ms >= self.engine.turn_due_ms() {
                     self.woken = false;
                     self.turns += 1;
                     self.engine.begin();
@@ -380,7 +380,7 @@ impl Member {
             order: Arc::clone(&self.order),
             checkpoint_bytes: self.sizes.log_bytes,
             scales_wal_limit: true,
-            memory: Memory::ample(self.sizes.memory_bytes),
+            memory: self.sizes.memory(),
             raft_tick_ms: self.raft_tick_ms,
             priority: self.priority,
             hub: self.sizes.hub,
@@ -511,7 +511,7 @@ impl Member {
             return;
         }
         trace.line(Actor::Member(self.id), format_args!("has the memory fault {fault:?}"));
-        let ample = Memory::ample(self.sizes.memory_bytes);
+        let ample = self.sizes.memory();
         let full = Memory { stored_bytes_max: 0, ..ample };
         let memory = match fault {
             None => ample,

@@ -478,10 +478,10 @@ impl<D: Disk> DriveLoop<D> {
         Poll::Pending
     }
 
-    /// Arms the timer for the engine's or the log's next tick, whichever is first.
+    /// Arms the timer for the engine's next turn or tick, or the log's next tick, whichever is first.
     fn arm_timer(&mut self, cx: &mut Context<'_>) {
         let seal_ms = self.parts.log.next_tick_ms().unwrap_or(u64::MAX);
-        let due_ms = self.tick_due_ms().min(seal_ms);
+        let due_ms = self.tick_due_ms().min(seal_ms).min(self.parts.engine.turn_due_ms());
         // Setting the timer is costly, so do not postpone it during a write: when that completes,
         // the log needs a timer for its seal again.
         if due_ms < self.timer_due_ms || due_ms > self.timer_due_ms && !self.parts.log.pending() {

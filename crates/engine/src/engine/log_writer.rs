@@ -102,8 +102,9 @@ impl LogWriter {
     }
 
     /// Called when all records up to and including `turn` are durable. Acknowledges their readies
-    /// and sends the deferred messages.
-    pub fn persisted(&mut self, core: &mut Core, turn: u64, fx: &mut Effects) {
+    /// and sends the deferred messages. Returns the size of their entries.
+    pub fn persisted(&mut self, core: &mut Core, turn: u64, fx: &mut Effects) -> usize {
+        let waited_bytes = self.waiting_bytes;
         self.progress_ms = core.now_ms();
         self.comparison.persisted(turn, core.now_ms());
         while let Some(durable) = self.unpersisted.pop_front_if(|oldest| oldest.turn <= turn) {
@@ -114,6 +115,7 @@ impl LogWriter {
             fx.peers.extend(durable.messages);
         }
         debug_assert!(!self.is_idle() || self.waiting_bytes == 0, "an idle log has a backlog");
+        waited_bytes - self.waiting_bytes
     }
 
     /// Handles [`Input::LogProgress`](crate::Input::LogProgress).

@@ -235,7 +235,10 @@ impl Engine {
                     coordinator.releases.insert(member, release);
                 });
             }
-            Input::Persisted(turn) => self.log.persisted(core, turn, fx),
+            Input::Persisted(turn) => {
+                let entry_bytes = self.log.persisted(core, turn, fx);
+                self.growth.persisted(core, entry_bytes, fx);
+            }
             Input::LogProgress { is_paced } => self.log.progressed(core.now_ms(), is_paced),
             Input::Read(id, values) => core.value_reads.read_done(id, values),
             Input::Tick { logged_bytes, busy_us } => {
@@ -572,7 +575,6 @@ impl Engine {
 
     fn stop(&mut self, fx: &mut Effects) {
         self.core.lifecycle.stop();
-        self.backpressure.limit(&mut self.core, None);
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.stop(&mut self.core);
         }

@@ -56,9 +56,7 @@ impl Engine {
         if let Some(coordinator) = &self.coordinator {
             progress.latest = coordinator.follower.upto();
         }
-        if core.order.usage().memory.is_exhausted() {
-            progress.throttled = Some(WaitCause::Memory);
-        } else if self.backpressure.is_at_minimum() {
+        if !core.is_leading() && core.order.write_budget().bytes_per_s().is_some() {
             progress.throttled = Some(backpressure::cause(core));
         }
         progress

@@ -82,12 +82,13 @@ impl Memory {
             > memory_to_start(allowed_bytes, self.versions_budget_bytes())
     }
 
-    /// Whether a deletion fits beside these new versions. On a full member it needs most of their
+    /// The most new versions beside which a range deletion fits. A deletion borrows what the stored
+    /// data leaves unused, so the new versions must not. On a full member it also needs most of their
     /// budget, so they must be below the threshold for a checkpoint.
-    pub(crate) fn has_room_to_delete(&self, stored_bytes: u64, versions_bytes: u64) -> bool {
+    pub(crate) fn versions_beside_deletion(&self, stored_bytes: u64) -> u64 {
         let unused_bytes = self.stored_bytes_max.saturating_sub(stored_bytes);
         let allowed_bytes = self.versions_bytes_max.saturating_add(unused_bytes / 4);
-        versions_bytes <= allowed_bytes.min(self.versions_budget_bytes())
+        allowed_bytes.min(self.versions_budget_bytes())
     }
 
     /// Whether the member could hardly start with any more data.

@@ -18,7 +18,6 @@ pub(crate) struct MemoryState {
     pub is_full: bool,
     pub is_short: bool,
     pub holds_deletions: bool,
-    pub is_exhausted: bool,
 }
 
 /// Aligned to 128 bytes, because x86 fetches cache lines in pairs, and this one is rarely written.
@@ -33,7 +32,6 @@ pub struct MemoryUse {
     is_full: AtomicBool,
     is_short: AtomicBool,
     holds_deletions: AtomicBool,
-    is_exhausted: AtomicBool,
     /// The lowest budget for stored data among the voters that get this member's entries.
     smallest_bytes_max: AtomicU64,
     /// The memory of the leased keys on all cores.
@@ -55,7 +53,6 @@ impl Default for MemoryUse {
             is_full: false.into(),
             is_short: false.into(),
             holds_deletions: false.into(),
-            is_exhausted: false.into(),
             smallest_bytes_max: u64::MAX.into(),
             leased_bytes: 0.into(),
             deleting_bytes: 0.into(),
@@ -73,7 +70,6 @@ impl MemoryUse {
         self.is_full.store(state.is_full, Relaxed);
         self.is_short.store(state.is_short, Relaxed);
         self.holds_deletions.store(state.holds_deletions, Relaxed);
-        self.is_exhausted.store(state.is_exhausted, Relaxed);
     }
 
     pub fn stored_bytes(&self) -> u64 {
@@ -112,11 +108,6 @@ impl MemoryUse {
     /// Whether range deletions and revocations must wait until a checkpoint has freed memory.
     pub(crate) fn holds_deletions(&self) -> bool {
         self.holds_deletions.load(Relaxed)
-    }
-
-    /// Whether this member could hardly start with any more data.
-    pub(crate) fn is_exhausted(&self) -> bool {
-        self.is_exhausted.load(Relaxed)
     }
 
     pub(crate) fn set_smallest_bytes_max(&self, bytes: u64) {

@@ -2,8 +2,8 @@
 //! watermark, the feed of control records, and the role.
 //!
 //! Other member-wide state is here too: the progress of the lanes and of a large revision, the
-//! signals for checkpoints, the current leader, the pinned revisions, the bytes in use, and the
-//! activity that the cores publish for other threads.
+//! signals for checkpoints, the current leader, the pinned revisions, the bytes in use, the budget
+//! for writes, and the activity that the cores publish for other threads.
 
 pub mod activity;
 mod cache_padded;
@@ -18,6 +18,7 @@ pub mod pins;
 pub mod role;
 pub mod usage;
 pub mod watermark;
+mod write_budget;
 
 pub use activity::Activity;
 pub use feed::Feed;
@@ -28,3 +29,4 @@ pub use pins::{Pin, Pins};
 pub use role::{Role, RoleChanges, RoleRequests};
 pub use usage::{Quota, Usage};
 pub use watermark::Order;
+pub use write_budget::WriteBudget;

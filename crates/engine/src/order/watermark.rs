@@ -27,6 +27,7 @@ use super::packed::{self, NONE, Reference, pack};
 use super::pins::Pins;
 use super::role::RoleChanges;
 use super::usage::Usage;
+use super::write_budget::WriteBudget;
 
 /// The position that a core waits for, with revision `i64::MAX` if there is none. It is not packed
 /// into one word, because it can be far ahead of W, and only positions near W can be unpacked.
@@ -97,6 +98,7 @@ pub struct Order {
     checkpoints: CheckpointSignals,
     large_revision: LargeRevision,
     usage: Arc<Usage>,
+    write_budget: CachePadded<WriteBudget>,
     activity: Activity,
     leader: Arc<Leader>,
     roles: CachePadded<RoleChanges>,
@@ -120,6 +122,7 @@ impl Order {
             checkpoints: CheckpointSignals::default(),
             large_revision: LargeRevision::default(),
             usage: Arc::default(),
+            write_budget: CachePadded(WriteBudget::default()),
             activity: Activity::new(cores),
             leader: Arc::default(),
             roles: CachePadded(RoleChanges::new(lanes)),
@@ -321,6 +324,10 @@ impl Order {
 
     pub fn checkpoints(&self) -> &CheckpointSignals {
         &self.checkpoints
+    }
+
+    pub fn write_budget(&self) -> &WriteBudget {
+        &self.write_budget
     }
 
     pub fn large_revision(&self) -> &LargeRevision {

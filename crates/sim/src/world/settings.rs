@@ -94,7 +94,8 @@ impl Settings {
             plan.releases |= draws.flag("releases", 20) && !plan.follows;
         }
         let (lanes, sizes) = if plan.load {
-            let sizes = Sizes::large(draws.by("large_values", |_| (seed + 1) % 2) != 0);
+            let has_large_values = draws.by("large_values", |_| (seed + 1) % 2) != 0;
+            let sizes = Sizes::large(has_large_values, plan.members);
             (draws.one_of("lanes", &[1, 2, 3, 4]) as u16, sizes)
         } else {
             let lanes = draws.count("lanes", 32);

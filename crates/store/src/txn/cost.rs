@@ -10,6 +10,7 @@ use pb::request_op::Request;
 
 use super::Allowance;
 use crate::limits::Limits;
+use crate::mvcc::VERSION_BYTES;
 
 /// Quota overhead per key, excluding key and value bytes.
 const KEY_BYTES: u64 = 256;
@@ -36,6 +37,16 @@ pub fn put_bytes(put: &pb::PutRequest) -> u64 {
 /// Like [`txn`], but only the bytes of the keys and values.
 pub fn txn_bytes(txn: &pb::TxnRequest) -> u64 {
     sum_put_costs(txn, put_bytes)
+}
+
+/// Like [`put`], but the memory of the new version.
+pub fn put_version_bytes(put: &pb::PutRequest) -> u64 {
+    VERSION_BYTES as u64 + put_bytes(put)
+}
+
+/// Like [`txn`], but the memory of the new versions.
+pub fn txn_version_bytes(txn: &pb::TxnRequest) -> u64 {
+    sum_put_costs(txn, put_version_bytes)
 }
 
 fn sum_put_costs(txn: &pb::TxnRequest, put_cost: fn(&pb::PutRequest) -> u64) -> u64 {

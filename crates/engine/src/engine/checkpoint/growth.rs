@@ -8,8 +8,13 @@ use cored_store::types::CoreId;
 use crate::engine::message::checkpoint::{Growth, Message};
 use crate::engine::{core::Core, turn::Effects};
 
-/// A core reports immediately after this much growth, and otherwise once a second.
-const REPORT_BYTES: u64 = 1 << 20;
+/// A core reports once it notices this much growth, and otherwise once a second. What all cores have
+/// not reported must be a small part of the threshold for a checkpoint.
+const REPORT_BYTES: u64 = 128 << 10;
+
+/// A core measures its growth on each tick, and whenever it has logged entries of this size. Ticks
+/// are not enough: clients can write several times a small member's budget between two of them.
+const MEASURE_BYTES: usize = 32 << 10;
 
 /// Measures one core's growth and reports it to the coordinator.
 #[derive(Default)]
@@ -20,6 +25,8 @@ pub struct GrowthMeter {
     reported: Growth,
     /// The memory of the shards' leased keys, as last published.
     leased_bytes: u64,
+    /// The size of the entries that were logged since the growth was last measured for them.
+    unmeasured_bytes: usize,
 }
 
 impl GrowthMeter {
@@ -32,6 +39,16 @@ impl GrowthMeter {
         self.log_bytes += bytes;
     }
 
+    /// Called when entries of this size have become durable.
+    #[inline]
+    pub fn persisted(&mut self, core: &mut Core, entry_bytes: usize, fx: &mut Effects) {
+        self.unmeasured_bytes += entry_bytes;
+        if self.unmeasured_bytes >= MEASURE_BYTES {
+            self.unmeasured_bytes = 0;
+            self.report_if_large(core, fx);
+        }
+    }
+
     /// Reports the growth since the last report. `last` is set at shutdown.
     pub fn report(&mut self, core: &mut Core, last: bool, fx: &mut Effects) {
         let growth = self.take(core);
@@ -40,7 +57,7 @@ impl GrowthMeter {
         let before_bytes = std::mem::replace(&mut self.leased_bytes, leased_bytes);
         core.order.usage().memory.change_leased_bytes(before_bytes, leased_bytes);
         // An idle core sends nothing, so as not to wake the coordinator. The coordinator reports
-        // even zero growth to itself, because each report recomputes the write limit.
+        // even zero growth to itself, because each report recomputes the rate of writes.
         if last || core.is_coordinator() || growth.log_bytes > 0 || growth.memory_bytes > 0 {
             core.send(CoreId(0), Message::Grown { growth, last }, fx);
         }

@@ -30,12 +30,13 @@
 //! module            runs on      purpose
 //! director          core 0       coordinates the steps above; `stage` tracks its progress
 //! policy            core 0       decides when a checkpoint is due, and for which `reason`
-//! throttle          core 0       slows clients down, to the rate that `write_limit` computes
+//! controller        core 0       chooses the rate of writes that checkpoints can follow
 //! defragmentation   core 0       a series of checkpoints that removes the garbage from the files
 //! steps             every core   freezes and swaps the core's shards
 //! growth            every core   measures log and memory usage since the last checkpoint
 //! ```
 
+mod controller;
 mod defragmentation;
 pub mod director;
 pub mod growth;
@@ -43,5 +44,3 @@ mod policy;
 mod reason;
 mod stage;
 pub mod steps;
-mod throttle;
-pub mod write_limit;

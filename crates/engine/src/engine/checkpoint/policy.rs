@@ -12,7 +12,6 @@ use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
 
 use super::reason::Reason;
-use super::write_limit;
 use crate::engine::message::checkpoint::Growth;
 use crate::memory::Memory;
 
@@ -232,20 +231,12 @@ impl Policy {
         None
     }
 
-    /// Whether range deletions must wait for the checkpoint. They borrow what the stored data leaves
-    /// unused, so the new versions must not. They do not wait for a checkpoint that has failed: the disk
-    /// may be full, and deleting is the way to free it.
-    pub fn holds_deletions(&self) -> bool {
-        !self.has_failed
-            && !self.memory.has_room_to_delete(self.stored_bytes(), self.pending_memory_bytes())
+    pub fn has_failed(&self) -> bool {
+        self.has_failed
     }
 
-    /// Whether all writes must wait for the checkpoint.
-    pub fn awaits_checkpoint(&self) -> bool {
-        !self.has_failed && self.overflows()
-    }
-
-    fn overflows(&self) -> bool {
+    /// See [`Memory::overflows`].
+    pub fn overflows(&self) -> bool {
         self.memory.overflows(self.stored_bytes(), self.pending_memory_bytes())
     }
 
@@ -253,12 +244,6 @@ impl Policy {
     pub fn is_exhausted(&self) -> bool {
         let stored_bytes = self.latest.index_bytes + self.other_stored_bytes;
         self.memory.is_exhausted(stored_bytes, self.pending_memory_bytes())
-    }
-
-    /// The progress, in percent, that the current build must have made by now to finish before
-    /// client writes are throttled.
-    pub fn build_percent(&self) -> u8 {
-        write_limit::build_percent(self.thresholds(), self.grown)
     }
 
     pub fn add_growth(&mut self, growth: Growth) {

@@ -268,7 +268,7 @@ impl Coordinator {
             fx.log_events.push(LogEvent::OwnMemory { full });
         }
         self.own.space.stored_bytes_max = policy.memory.stored_bytes_max;
-        if policy.memory.is_short || policy.awaits_checkpoint() {
+        if policy.memory.is_short || core.order.write_budget().bytes_per_s() == Some(0) {
             self.own.troubled_since_ms.get_or_insert(core.now_ms());
         } else {
             self.own.troubled_since_ms = None;

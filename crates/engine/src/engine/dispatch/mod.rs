@@ -324,7 +324,6 @@ fn on_checkpoint(
         Message::Grown { growth, last } => {
             engine.coordinate(|coordinator, core| coordinator.grown(core, growth, last, fx));
         }
-        Message::Backpressure(bytes_per_s) => engine.backpressure.limit(core, bytes_per_s),
         Message::NeedsCheckpoint(behind) => fx.start(BackgroundWork::CatchUp(behind)),
     }
 }

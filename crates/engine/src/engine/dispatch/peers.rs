@@ -5,6 +5,7 @@ use cored_store::types::{CoreId, LaneId};
 use crate::engine::coordinator::SpaceReport;
 use crate::engine::core::{Core, LaneState, lane_election};
 use crate::engine::message::Message;
+use crate::engine::requests::backpressure;
 use crate::engine::{
     Engine, checkpoint, members,
     peer_message::PeerMessage,
@@ -73,7 +74,7 @@ impl Engine {
             // resends them.
             PeerMessage::Raft(..)
                 if self.log.rejects(core, &message)
-                    || self.backpressure.rejects(core, &message) => {}
+                    || backpressure::drops_entries(core, &message) => {}
             PeerMessage::Raft(lane, message) => self.raft_message(lane, message, fx),
             PeerMessage::FetchEntries { lane, term, commit, last } => {
                 let limits = core.limits;

@@ -118,6 +118,10 @@ impl Engine {
         self.core.advance(now_ms);
         let was_leading = self.core.is_leading();
         self.core.set_role(change.requests);
+        if let Some(coordinator) = &mut self.coordinator {
+            // The rate of writes depends on the role.
+            coordinator.checkpoint.update_throttle(&self.core, fx);
+        }
         if self.core.is_leading() {
             self.lead(fx);
         } else if was_leading {
@@ -159,7 +163,7 @@ impl Engine {
         self.reads.drop_above(at);
         self.transactions.leave(core);
         self.log.leave();
-        self.backpressure.leave();
+        self.backpressure.leave(core);
         for state in &mut core.lanes {
             state.shard.drop_above(at);
             core.order.roles().set_cut(state.lane(), state.cuts.current());

@@ -57,14 +57,20 @@ impl Engine {
         if !core.members.is_alone {
             core.replies.confirming.add(id, &request);
         }
-        // A write that will be rejected anyway, for example because of an alarm, is not throttled.
-        if core.control.rejection(&request).is_none()
-            && self.backpressure.holds_back(id, &request, core.now_ms())
-        {
-            waits::begin(Origin { core: core.id, id }, backpressure::cause(core), fx);
-            return self.backpressure.wait(id, request);
+        if core.order.write_budget().bytes_per_s().is_some() || !self.backpressure.is_empty() {
+            return self.throttle(id, request, fx);
         }
         self.dispatch(id, request, fx);
+    }
+
+    /// Starts a request if the budget for writes allows it. Otherwise `start_throttled` will.
+    #[cold]
+    fn throttle(&mut self, id: RequestId, request: Request, fx: &mut Effects) {
+        let core = &self.core;
+        match self.backpressure.admit(core, id, request) {
+            Some(request) => self.dispatch(id, request, fx),
+            None => waits::begin(Origin { core: core.id, id }, backpressure::cause(core), fx),
+        }
     }
 
     /// Tries to start a request in `Replies::as_follower`: on this member, or through the leader.
@@ -188,10 +194,13 @@ impl Engine {
         }
     }
 
-    /// Starts the throttled writes that the rate limit now allows.
+    /// Starts the throttled writes that the budget now allows.
     pub(crate) fn start_throttled(&mut self, fx: &mut Effects) {
+        if self.backpressure.is_empty() {
+            return;
+        }
         for _ in 0..STARTED_MAX {
-            let Some((id, request)) = self.backpressure.next(self.core.now_ms()) else { return };
+            let Some((id, request)) = self.backpressure.next(&self.core) else { return };
             waits::end(Origin { core: self.core.id, id }, fx);
             if self.core.is_stopping() {
                 self.core.replies.deliver(id, Err(Error::Stopped), fx);

@@ -51,6 +51,13 @@ impl Engine {
         if is_idle { IDLE_TICK_MS } else { TICK_MS }
     }
 
+    /// When this core needs a turn at the latest, even without input or a tick, because throttled
+    /// writes can start then. `u64::MAX` if it needs none. It can change in any turn.
+    #[inline]
+    pub fn turn_due_ms(&self) -> u64 {
+        self.backpressure.due_ms()
+    }
+
     pub(crate) fn tick(&mut self, fx: &mut Effects) {
         if self.core.now_ms() >= self.timers.raft_tick_due_ms {
             self.raft_tick(fx);

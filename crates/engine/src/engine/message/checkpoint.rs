@@ -1,4 +1,4 @@
-//! Messages between cores for creating a checkpoint, throttling writes, and starting to copy a
+//! Messages between cores for creating a checkpoint, and for starting to copy a
 //! peer's checkpoint (see `engine::checkpoint`). They are delivered even if the role changes.
 
 use std::sync::Arc;
@@ -31,8 +31,6 @@ pub enum Message {
         /// Set on the sender's final report, at shutdown.
         last: bool,
     },
-    /// Limits the receiver's client writes to this many bytes per second. `None` removes the limit.
-    Backpressure(Option<u64>),
     /// To the coordinator: this member is missing entries that another member has only in its
     /// checkpoint (R16).
     NeedsCheckpoint(NeedsCheckpoint),

@@ -18,7 +18,7 @@
 //! If the keys have moved to another shard, the owner sends the request back (`WrongOwner`).
 //!
 //! `dispatch::routing` routes the request, [`shard`] and [`writes`] execute it, and
-//! [`backpressure`] throttles writes during a checkpoint build and while memory is short.
+//! [`backpressure`] delays the writes that exceed the member's budget.
 
 pub mod backpressure;
 pub mod shard;

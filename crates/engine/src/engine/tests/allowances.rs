@@ -94,7 +94,6 @@ fn memory(unused_bytes: u64, is_short: bool) -> MemoryUse {
         is_full: false,
         is_short,
         holds_deletions: false,
-        is_exhausted: false,
     });
     memory
 }

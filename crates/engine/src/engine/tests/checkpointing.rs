@@ -1,7 +1,6 @@
 //! Checkpoint triggers, and write throttling during a build.
 
 use super::*;
-use crate::engine::message::checkpoint;
 
 /// A node that checkpoints once new versions use 2,000 bytes of memory, regardless of log size.
 /// Each put in `fill` uses 215 bytes.
@@ -30,14 +29,12 @@ fn fill(node: &mut Node, puts: usize) {
     node.tick(1000);
 }
 
-/// A node with a build in progress, whose clients are fully throttled for the next 0.3 seconds.
+/// A node with a build in progress, whose clients are throttled for the next second.
 fn limited() -> Node {
     let mut node = small();
     fill(&mut node, 15);
     fill(&mut node, 20);
-    for core in 0..2 {
-        node.put(core, &format!("large{core}"), &"v".repeat(150_000));
-    }
+    node.put(0, "large", &"v".repeat(300_000));
     node
 }
 
@@ -280,16 +277,17 @@ fn writes_are_throttled_when_they_outrun_a_build() {
     assert!(!node.replies.contains_key(&waits));
     let delete = pb::DeleteRangeRequest { key: "key0".into(), ..Default::default() };
     node.call(1, Request::DeleteRange(delete)).expect("deletes do not wait");
-    assert_eq!(node.range(0, everything()).expect("reads do not wait").count, 21);
+    assert_eq!(node.range(0, everything()).expect("reads do not wait").count, 20);
     (0..40).for_each(|_| node.tick(100));
     assert!(node.replies.remove(&waits).expect("writes do not stop").is_ok());
 }
 
 #[test]
-fn throttling_stops_when_the_build_finishes() {
+fn throttling_stops_when_no_further_checkpoint_is_due() {
     let mut node = limited();
     let waits = node.send(0, large_put("a"));
     node.settle();
+    node.finish_build();
     assert!(!node.replies.contains_key(&waits));
     node.finish_build();
     assert!(node.replies.remove(&waits).expect("a reply").is_ok());
@@ -317,17 +315,13 @@ fn shutdown_fails_throttled_requests() {
 }
 
 /// More requests are queued than one turn processes, and the coordinator, which is not stopping
-/// yet, sends one more message that enables backpressure.
+/// yet, still limits the writes.
 #[test]
 fn a_stopping_core_ignores_backpressure() {
     let mut node = limited();
     let waits: Vec<_> = (0..100).map(|_| node.send(1, large_put("a"))).collect();
     node.turn(1, vec![Input::Stop]);
     assert!(waits.iter().any(|id| !node.replies.contains_key(id)));
-    node.mesh[1].push_back((
-        CoreId(0),
-        CoreMessage { message: checkpoint::Message::Backpressure(Some(1)).into() },
-    ));
     node.settle();
     for id in waits {
         assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::Stopped));
@@ -342,24 +336,14 @@ fn large_put(key: &str) -> Request {
 #[test]
 fn small_writes_do_not_wait_for_large_ones() {
     let mut node = two();
-    let Engine { core, backpressure, .. } = &mut node.engines[0];
-    let put = |bytes| {
-        let value = vec![7; bytes].into();
-        Request::Put(pb::PutRequest { key: "k".into(), value, ..Default::default() })
-    };
-    let (large, small) = (put(1 << 20), put(8));
-    backpressure.limit(core, Some(256 << 10));
-    let mut now_ms = core.now_ms() + 10;
-    for number in 1000..1500 {
-        let id = RequestId::of_member(number);
-        if backpressure.holds_back(id, &large, now_ms) {
-            backpressure.wait(id, large.clone());
-        }
-        assert!(!backpressure.holds_back(id, &small, now_ms), "{number}");
-        now_ms += 10;
-        while backpressure.next(now_ms).is_some() {}
+    measure(&mut node, Memory { is_short: true, ..Memory::ample(u64::MAX) });
+    let large: Vec<_> = (0..200).map(|_| node.send(0, large_put("a"))).collect();
+    for _ in 0..50 {
+        node.tick(10);
+        put(&mut node).expect("it does not wait");
     }
-    assert!(!backpressure.is_empty(), "large writes wait");
+    let written = large.iter().filter(|id| node.replies.contains_key(id)).count();
+    assert!((20..=26).contains(&written), "{written} large writes have got the rest of the rate");
 }
 
 #[test]

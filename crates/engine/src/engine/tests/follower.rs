@@ -265,11 +265,8 @@ fn a_follower_keeps_no_lease_timers() {
     assert_eq!(coordinator.leases.ends.clock.by_expiry().count(), 0, "nothing would remove them");
 }
 
-/// Has the leader send an entry of `len` bytes, while writes are throttled to `limit`. Returns the
-/// follower's last index.
-fn append(node: &mut Node, limit: Option<u64>, index: u64, len: usize) -> u64 {
-    let Engine { core, backpressure, .. } = &mut node.engines[0];
-    backpressure.limit(core, limit);
+/// Has the leader send an entry of `len` bytes. Returns the follower's last index.
+fn append(node: &mut Node, index: u64, len: usize) -> u64 {
     let entry = Entry { index, term: 5, data: vec![0; len].into(), ..Entry::default() };
     let message = RaftMessage {
         msg_type: MessageType::MsgAppend,
@@ -290,21 +287,23 @@ fn a_follower_accepts_no_more_than_it_can_start_with() {
     let mut node = following(None);
     node.turn(0, vec![Input::Memory(Memory { usable_bytes: 0, ..Memory::ample(8 << 20) })]);
     node.tick(100);
-    assert_eq!(append(&mut node, None, 1, 10_000), 0);
-    assert_eq!(append(&mut node, None, 1, 100), 1, "it has no versions");
+    assert_eq!(append(&mut node, 1, 10_000), 0);
+    assert_eq!(append(&mut node, 1, 100), 1, "it has no versions");
     node.turn(0, vec![Input::Memory(Memory::ample(8 << 20))]);
-    assert_eq!(append(&mut node, None, 2, 10_000), 2);
+    assert_eq!(append(&mut node, 2, 10_000), 2);
 }
 
 /// Dropping entries is safe: the leader resends them, or this member copies a checkpoint.
 #[test]
 fn a_follower_drops_entries_when_it_is_out_of_memory() {
     let mut node = following(None);
-    node.tick(1);
-    assert_eq!(append(&mut node, Some(0), 1, 10_000), 0);
-    assert_eq!(append(&mut node, Some(0), 1, 100), 1, "a new leader needs small ones");
-    assert_eq!(append(&mut node, Some(10 << 20), 2, 10_000), 2);
-    assert_eq!(append(&mut node, None, 3, 10_000), 3);
+    node.turn(0, vec![Input::Memory(Memory { is_short: true, ..Memory::ample(8 << 20) })]);
+    node.tick(100);
+    assert_eq!(append(&mut node, 1, 50_000), 1);
+    assert_eq!(append(&mut node, 2, 10_000), 1);
+    assert_eq!(append(&mut node, 2, 100), 2, "a new leader needs small ones");
+    node.tick(200);
+    assert_eq!(append(&mut node, 3, 10_000), 3);
 }
 
 #[test]

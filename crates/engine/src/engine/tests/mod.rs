@@ -29,6 +29,7 @@ mod pacing;
 mod pages;
 mod recovery;
 mod roles;
+mod saturation;
 mod tenants;
 mod turns;
 mod value_reads;
@@ -553,9 +554,7 @@ fn requests_follow_their_keys_while_a_range_moves() {
 fn a_rerouted_write_is_not_throttled_twice() {
     let mut node = two();
     node.put(0, "a", "1");
-    for Engine { core, backpressure, .. } in &mut node.engines {
-        backpressure.limit(core, Some(256 << 10));
-    }
+    node.turn(0, vec![Input::Memory(Memory { is_short: true, ..Memory::ample(u64::MAX) })]);
     node.tick(10);
     node.move_range("a", Some("m"), 1);
     let value = "v".repeat(1 << 20).into();

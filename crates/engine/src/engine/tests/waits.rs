@@ -10,10 +10,8 @@ impl Node {
         self.waits.drain(..).map(|wait| ((wait.core.0, wait.number), wait.cause)).collect()
     }
 
-    fn limit_writes(&mut self, bytes_per_s: Option<u64>) {
-        for Engine { core, backpressure, .. } in &mut self.engines {
-            backpressure.limit(core, bytes_per_s);
-        }
+    pub(super) fn limit_writes(&self, bytes_per_s: Option<u64>) {
+        self.order.write_budget().set_bytes_per_s(bytes_per_s, self.now_ms);
     }
 
     fn publish_memory(&self, is_short: bool, holds_deletions: bool) {
@@ -24,7 +22,6 @@ impl Node {
             is_full: false,
             is_short,
             holds_deletions,
-            is_exhausted: false,
         });
     }
 }

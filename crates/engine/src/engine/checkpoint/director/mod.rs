@@ -17,11 +17,11 @@ use cored_store::probe::probe;
 use cored_store::redo::{self, Record};
 use cored_store::types::{LaneId, Revision};
 
+use super::controller::WriteController;
 use super::defragmentation::Defragmentation;
 use super::policy::Policy;
 use super::reason::Reason;
 use super::stage::Stage;
-use super::throttle::Throttle;
 use crate::checkpoint_format::Manifest;
 use crate::engine::core::Core;
 use crate::engine::message::Origin;
@@ -50,7 +50,7 @@ pub const STOP_MS: u64 = 5_000;
 /// - `finished_defragmentation` is set only in the stage `Swapping`.
 pub struct CheckpointDirector {
     policy: Policy,
-    throttle: Throttle,
+    controller: WriteController,
     stage: Stage,
     /// The checkpoint that the shards read from.
     latest: Option<Arc<Checkpoint>>,
@@ -104,7 +104,7 @@ impl CheckpointDirector {
         }
         CheckpointDirector {
             policy,
-            throttle: Throttle::default(),
+            controller: WriteController::default(),
             stage: Stage::Idle,
             latest,
             properties: Properties::default(),
@@ -142,14 +142,13 @@ impl CheckpointDirector {
     }
 
     /// The progress, in percent, up to which the build runs without pausing between its writes. It
-    /// is 100 if clients are waiting for this checkpoint or the next, during a defragmentation, and
-    /// while client writes are throttled.
+    /// is 100 if clients are waiting for this checkpoint or the next, and during a defragmentation.
     fn build_percent(&self) -> u8 {
         let is_awaited = !self.waiting.is_empty() || !self.waiting_for_next.is_empty();
-        if is_awaited || self.defragmentation.is_some() || self.throttle.limits_writes() {
+        if is_awaited || self.defragmentation.is_some() {
             return 100;
         }
-        self.policy.build_percent()
+        self.controller.build_percent(&self.policy)
     }
 
     /// What is corrupt in the latest checkpoint.
@@ -200,6 +199,8 @@ impl CheckpointDirector {
         let decision = Decision::Checkpoint { reason: reason.text(), log_bytes, memory_bytes };
         fx.log_events.push(LogEvent::Decision(decision));
         self.stage = Stage::Wanted;
+        self.controller.on_begun(core.now_ms());
+        self.update_throttle(core, fx);
         core.order.checkpoints().hold_cuts(true);
         core.want_turn();
     }
@@ -279,17 +280,16 @@ impl CheckpointDirector {
         // A range move may be waiting for this stage to end; see `excludes_hand_overs`.
         core.want_turn();
         let build = build.clone();
-        self.start_build(build, fx);
+        self.start_build(core, build, fx);
     }
 
-    fn start_build(&mut self, build: CheckpointBuild, fx: &mut Effects) {
+    fn start_build(&mut self, core: &Core, build: CheckpointBuild, fx: &mut Effects) {
         fx.start(BackgroundWork::Build(Box::new(build.clone())));
-        fx.start(BackgroundWork::Hurry(self.build_percent()));
         self.stage = Stage::Building { build, retry_at_ms: None };
+        self.update_throttle(core, fx);
     }
 
-    /// Retries a failed build when that is due, or speeds up a build that is falling behind. The
-    /// retry drops the history below `collectable`.
+    /// Retries a failed build when that is due. The retry drops the history below `collectable`.
     fn tick_build(&mut self, now_ms: u64, collectable: Revision, fx: &mut Effects) {
         let Stage::Building { build, retry_at_ms } = &mut self.stage else { return };
         if retry_at_ms.is_some_and(|at_ms| now_ms >= at_ms) {
@@ -298,8 +298,6 @@ impl CheckpointDirector {
             // Include later compactions, so that compacting can free a full disk.
             build.compact(collectable);
             fx.start(BackgroundWork::Build(Box::new(build.clone())));
-        } else {
-            fx.start(BackgroundWork::Hurry(self.build_percent()));
         }
     }
 
@@ -318,6 +316,7 @@ impl CheckpointDirector {
         let Some(checkpoint) = checkpoint else {
             *retry_at_ms = Some(core.now_ms() + RETRY_MS);
             self.policy.on_failed();
+            self.controller.on_failed();
             self.shutdown.deadline_ms = None;
             for origin in self.waiting.drain(..).chain(self.waiting_for_next.drain(..)) {
                 let reply = Reply { revision: core.revision(), body: ReplyBody::CheckpointFailed };
@@ -382,11 +381,13 @@ impl CheckpointDirector {
         if let Some(build) = rest.take() {
             // A range move may be waiting for this stage to end; see `excludes_hand_overs`.
             core.want_turn();
-            return self.start_build(build, fx);
+            return self.start_build(core, build, fx);
         }
         self.stage = Stage::Idle;
         self.frozen_moves = 0;
         self.policy.on_finished(core.now_ms());
+        self.controller.on_finished(core.now_ms());
+        self.update_throttle(core, fx);
         core.want_turn();
         if let Some((mut defragmentation, result)) = self.finished_defragmentation.take() {
             respond(&mut defragmentation, result, core, fx);
@@ -410,8 +411,12 @@ impl CheckpointDirector {
         }
     }
 
-    fn update_throttle(&mut self, core: &mut Core, fx: &mut Effects) {
-        self.throttle.update(core, &self.policy, &self.stage, fx);
+    /// Adjusts the rate of writes, and speeds up a build that is falling behind them.
+    pub fn update_throttle(&mut self, core: &Core, fx: &mut Effects) {
+        self.controller.update(core, &self.policy, &self.stage, fx);
+        if self.stage.is_building() {
+            fx.start(BackgroundWork::Hurry(self.build_percent()));
+        }
     }
 }
 
