@@ -40,7 +40,7 @@ impl Store {
     /// lower layer.
     ///
     /// Only the active layer is collected, and only the versions from the previous bound on are
-    /// visited.
+    /// visited. The garbage in sealed layers is only measured.
     pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
         let upto = upto.min(self.compacted);
         if upto > self.collected.upto {
@@ -54,9 +54,9 @@ impl Store {
         let mut left = budget;
         loop {
             let next = self.active.revisions.from(self.collected.next).next();
-            let Some(((revision, sub), slot)) = next else { return false };
+            let Some(((revision, sub), slot)) = next else { break };
             if revision > self.collected.upto {
-                return false;
+                break;
             }
             if left == 0 {
                 return true;
@@ -70,6 +70,7 @@ impl Store {
             left -= removed + 1;
             self.collected.next = (revision, sub + 1);
         }
+        self.measure_sealed_garbage(left)
     }
 
     /// Rolls back all versions above `through`.

@@ -34,6 +34,13 @@ impl HiddenBytes {
         chunk.map_or(0, |chunk| chunk[slot as usize % CHUNK_SLOTS].bytes as usize)
     }
 
+    /// Like [`HiddenBytes::get`], but zero if the value is marked as garbage.
+    pub(super) fn bytes_in_use(&self, slot: SlotId) -> usize {
+        let Some(chunk) = self.chunks.get(slot as usize / CHUNK_SLOTS) else { return 0 };
+        let value = chunk[slot as usize % CHUNK_SLOTS];
+        if value.is_garbage { 0 } else { value.bytes as usize }
+    }
+
     /// Records that the slot's new key shadows `bytes` bytes.
     pub(super) fn insert(&mut self, slot: SlotId, bytes: usize) {
         let chunk = slot as usize / CHUNK_SLOTS;

@@ -136,6 +136,22 @@ impl Layer {
         self.hidden.garbage_bytes()
     }
 
+    /// The key and value bytes that become garbage when the collection bound reaches the version
+    /// `id` in `slot`: the value that it replaces, unless [`Layer::hidden_garbage_bytes`] includes
+    /// that, and the version itself if it is a tombstone.
+    pub(super) fn garbage_left_by(&self, id: VersionId, slot: SlotId) -> usize {
+        visit_entries(1);
+        let entry = self.slots.get(slot);
+        let index = entry.versions.before(id);
+        let view = |index| entry.versions.get(index).map(|version| version.view(entry.key()));
+        let replaced_bytes = match index.checked_sub(1) {
+            Some(previous) => LowerVersion::of(view(previous)).bytes,
+            None => self.hidden.bytes_in_use(slot),
+        };
+        let is_tombstone = view(index).expect("the revision index is exact").is_tombstone();
+        replaced_bytes + if is_tombstone { entry.key().len() } else { 0 }
+    }
+
     #[inline]
     pub(super) fn find(&self, key: &[u8]) -> Option<SlotId> {
         self.index.find(key, &self.slots)

@@ -386,8 +386,9 @@ impl Store {
 
     /// Key and value bytes of all versions, excluding garbage. O(1).
     ///
-    /// Garbage in the active layer still counts until it is collected, and in a sealed one until
-    /// the next checkpoint. Garbage in the checkpoint is estimated from averages.
+    /// Garbage in the active layer still counts until it is collected, in a sealed one until it is
+    /// measured, and in a frozen one until the swap. Garbage in the checkpoint is estimated from
+    /// averages.
     ///
     /// Between a range move and the next checkpoint, the result can be negative, and only the sum
     /// over the member's stores is meaningful. The old owner still counts the moved
@@ -396,7 +397,8 @@ impl Store {
         let net_bytes =
             |layer: &Layer| layer.logical_bytes() as i64 - layer.hidden_garbage_bytes() as i64;
         let layer_bytes: i64 = self.own_layers().map(net_bytes).sum();
-        let bytes = self.checkpoint.bytes_in_use() as i64 + layer_bytes;
+        let garbage_bytes: usize = self.sealed.iter().map(|sealed| sealed.garbage_bytes).sum();
+        let bytes = self.checkpoint.bytes_in_use() as i64 + layer_bytes - garbage_bytes as i64;
         if self.sealed.is_empty() { bytes.max(0) } else { bytes }
     }
 

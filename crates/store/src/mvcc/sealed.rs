@@ -21,6 +21,7 @@ use std::sync::Arc;
 use super::Store;
 use super::layer::{Layer, LayerCursor};
 use super::slots::KeyEntry;
+use super::version::VersionId;
 use crate::types::{KeyRange, Revision};
 
 pub(super) struct SealedLayer {
@@ -28,6 +29,35 @@ pub(super) struct SealedLayer {
     /// Whether this store has sealed it. Only that store counts its size, and passes it to a
     /// checkpoint's build.
     pub(super) is_own: bool,
+    /// Key and value bytes that the layer's versions have made garbage, here and in the layers
+    /// below, since it was sealed. Only the store that has sealed it measures them.
+    pub(super) garbage_bytes: usize,
+    /// The versions before this one have been measured.
+    next_measured: VersionId,
+}
+
+impl SealedLayer {
+    fn new(layer: Arc<Layer>, is_own: bool) -> SealedLayer {
+        SealedLayer { layer, is_own, garbage_bytes: 0, next_measured: VersionId::default() }
+    }
+
+    /// Measures the garbage that the versions up to `upto` leave, and deducts a step for each.
+    /// Returns whether the steps have run out first.
+    fn measure_garbage(&mut self, upto: Revision, steps: &mut usize) -> bool {
+        for (id, slot) in self.layer.revisions.from(self.next_measured) {
+            let (revision, sub) = id;
+            if revision > upto {
+                break;
+            }
+            if *steps == 0 {
+                return true;
+            }
+            *steps -= 1;
+            self.garbage_bytes += self.layer.garbage_left_by(id, slot);
+            self.next_measured = (revision, sub + 1);
+        }
+        false
+    }
 }
 
 /// The sealed layers that have keys in a moving range.
@@ -70,7 +100,7 @@ impl Store {
                 let latest = layer.latest_revision().expect("the layer has a key");
                 self.highest = self.highest.max(latest);
                 self.floor = self.floor.max(latest);
-                self.add_sealed(SealedLayer { layer, is_own: false });
+                self.add_sealed(SealedLayer::new(layer, false));
             }
         }
         self.check_invariants();
@@ -86,7 +116,7 @@ impl Store {
             above.push(popped);
         }
         let layer = Arc::new(std::mem::take(&mut self.active));
-        self.add_sealed(SealedLayer { layer, is_own: true });
+        self.add_sealed(SealedLayer::new(layer, true));
         self.floor = at;
         for popped in above.into_iter().rev() {
             let id = popped.version.id();
@@ -94,6 +124,22 @@ impl Store {
             self.active.push(id, &popped.key, found, popped.version, popped.lower);
         }
         self.check_invariants();
+    }
+
+    /// Measures the garbage in this store's sealed layers for at most `steps` versions, and returns
+    /// whether more remain. Only a checkpoint can remove that garbage, and the next one may be far
+    /// off, but it must stop counting toward the quota now. A frozen layer is about to be replaced,
+    /// and is not worth the work.
+    pub(super) fn measure_sealed_garbage(&mut self, mut steps: usize) -> bool {
+        let upto = self.collected();
+        for index in 0..self.sealed.len() {
+            let sealed = &self.sealed[index];
+            let is_measured = sealed.is_own && !self.is_frozen(&sealed.layer);
+            if is_measured && self.sealed[index].measure_garbage(upto, &mut steps) {
+                return true;
+            }
+        }
+        false
     }
 
     fn add_sealed(&mut self, sealed: SealedLayer) {

@@ -237,6 +237,28 @@ fn garbage_in_the_frozen_layer_of_another_store_does_not_count_as_in_use() {
 }
 
 #[test]
+fn garbage_that_a_move_has_sealed_stops_counting_as_in_use_without_a_checkpoint() {
+    let mut from = Store::default();
+    from.put((Revision(2), 0), b"a", &[0; 9_999], NONE);
+    from.freeze(Revision(2));
+    from.swap(Checkpoints::default().build(Revision(2), &[&*from.frozen()[0]], Revision::ZERO));
+    from.put((Revision(3), 0), b"a", &[0; 999], NONE);
+    from.put((Revision(4), 0), b"a", &[0; 99], NONE);
+    from.put((Revision(5), 0), b"b", &[0; 9], NONE);
+    delete(&mut from, 6, "b");
+    let elsewhere = KeyRange { start: b"x".to_vec(), end: None };
+    put(&mut from, 7, "x", "");
+    assert!(!from.export(&elsewhere, Revision(7)).is_empty());
+    for (revision, bytes) in [(2, 11_112), (3, 1_112), (4, 112), (5, 112), (7, 101), (7, 101)] {
+        collect_all(&mut from, revision);
+        assert_eq!(from.bytes_in_use(), bytes, "compacted at {revision}");
+    }
+    delete(&mut from, 8, "a");
+    collect_all(&mut from, 8);
+    assert_eq!(from.bytes_in_use(), 2, "x, and the tombstone of a");
+}
+
+#[test]
 fn a_hash_step_skips_a_bounded_number_of_moved_versions() {
     let (mut from, mut to) = (Store::default(), empty_frozen_at(100));
     for at in 2..=100 {
