@@ -84,6 +84,7 @@ fn note_stats(metrics: &cored_metrics::CoreMetrics, stats: &CoreStats) {
     metrics.db_in_use_bytes.set(stats.bytes_in_use as u64);
     metrics.keys.set(stats.keys as u64);
     metrics.shards.set(stats.shards as u64);
+    metrics.range_moves.set(stats.range_moves);
     metrics.compacted.set(stats.compacted.0.max(0) as u64);
     metrics.collected.set(stats.collected);
     metrics.put_bytes.set(stats.put_bytes);

@@ -5,9 +5,13 @@ use crate::common::wait::wait_until;
 use crate::common::{self, Http, Server};
 
 fn wait_for_shards(port: u16, count: usize) {
-    wait_until(&format!("{count} shards are in use"), || {
+    wait_for_metric(port, &format!("cored_shards {count}"));
+}
+
+fn wait_for_metric(port: u16, line: &str) {
+    wait_until(line, || {
         let metrics = Http::connect(port).request("GET", "/metrics", b"").expect("a response");
-        metrics.text().contains(&format!("\ncored_shards {count}\n"))
+        metrics.text().contains(&format!("\n{line}\n"))
     });
 }
 
@@ -24,6 +28,7 @@ fn stored_keys_are_divided_without_any_load_and_up_to_the_cores() {
     server.restart_with(|command| _ = command.args(["--cores=3", "--min-shards=4"]));
     assert!(server.process.output.wait_for("--min-shards exceeds the cores or the lanes", 0));
     wait_for_shards(server.port(), 3);
+    wait_for_metric(server.port(), "cored_range_moves_total 2");
     for key in &keys {
         assert_eq!(server.get(key).as_ref(), Some(key));
     }

@@ -223,6 +223,7 @@ fn draw_limits(draws: &mut Draws) -> Limits {
         held_value_bytes: 1, 2000;
         turn_deliveries: 2, 12;
         turn_work_keys: 2, 12;
+        sealed_layers: 1, 2;
         shards_min: 1, 3;
     }
 }

@@ -81,6 +81,9 @@ pub struct Limits {
     /// turn. Without it, a small request could delete, and so copy, more values than fit in memory.
     /// Beyond the limit, watchers read the previous values from the history.
     pub turn_previous_bytes: usize,
+    /// The balancer moves no range if the shard that gets it could then have more sealed layers than
+    /// this, each of which a read consults. It waits for a checkpoint to replace them.
+    pub sealed_layers: usize,
     /// `--min-shards`: as the leader, this member keeps the keys on at least this many lanes.
     pub shards_min: u16,
     /// Limit on the messages that a core sends to itself in one turn. Exceeding it fails an
@@ -116,6 +119,7 @@ impl Limits {
         held_value_bytes: 4 << 20,
         turn_deliveries: 1 << 18,
         turn_previous_bytes: 4 << 20,
+        sealed_layers: 16,
         shards_min: 1,
         turn_messages: u64::MAX,
     };

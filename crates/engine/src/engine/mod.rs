@@ -597,6 +597,7 @@ impl Engine {
             stats.bytes = bytes + coordinator.checkpoint.garbage_bytes() as usize;
             stats.bytes_in_use = bytes as i64;
             stats.shards = self.core.control.map.lanes().len();
+            stats.range_moves = coordinator.moves.completed;
             stats.leases_expired = coordinator.leases.ends.expired;
             stats.is_disk_full = coordinator.own.space.is_disk_full;
             stats.is_leaderless = self.core.lanes[0].group.is_leaderless();

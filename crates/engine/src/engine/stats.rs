@@ -20,6 +20,8 @@ pub struct CoreStats {
     pub keys: usize,
     /// The shards that own a range of keys. Set only on lane 0's core.
     pub shards: usize,
+    /// The range moves that this member has carried out. Set only on lane 0's core.
+    pub range_moves: u64,
     pub compacted: Revision,
     /// Versions removed by compaction.
     pub collected: u64,

@@ -1,10 +1,11 @@
 //! How far each lane has committed, replicated and evicted its entries. A lane's own core publishes
 //! these indexes. The coordinator reads them for its frontiers, and the thread that sends a
 //! checkpoint reads them to see whether the receiver can continue from that checkpoint.
+//! The coordinator also reads here how many sealed layers each lane's shard has.
 
 use std::sync::Arc;
 use std::sync::atomic::{
-    AtomicU64,
+    AtomicU64, AtomicUsize,
     Ordering::{Relaxed, SeqCst},
 };
 
@@ -22,6 +23,9 @@ pub struct LaneProgress {
     evicted: Box<[CachePadded<AtomicU64>]>,
     /// For each core, the size of its lanes' entries in memory, as of its last tick.
     entry_bytes: Box<[AtomicU64]>,
+    /// For each lane, the sealed layers of its shard. A core updates this before it replies to a step
+    /// of a range move or a checkpoint, so the coordinator reads no value from before that step.
+    sealed_layers: Box<[AtomicUsize]>,
 }
 
 impl LaneProgress {
@@ -32,6 +36,7 @@ impl LaneProgress {
             replicated: indexes(),
             evicted: indexes(),
             entry_bytes: (0..cores).map(|_| AtomicU64::new(0)).collect(),
+            sealed_layers: (0..lanes).map(|_| AtomicUsize::new(0)).collect(),
         }
     }
 
@@ -68,6 +73,19 @@ impl LaneProgress {
     /// member can continue from a checkpoint with these cuts.
     pub fn has_all_after(&self, cuts: impl IntoIterator<Item = u64>) -> bool {
         self.evicted.iter().zip(cuts).all(|(evicted, cut)| evicted.load(SeqCst) <= cut)
+    }
+
+    pub fn set_sealed_layers(&self, lane: LaneId, count: usize) {
+        self.sealed_layers[usize::from(lane.0)].store(count, Relaxed);
+    }
+
+    pub fn sealed_layers(&self, lane: LaneId) -> usize {
+        self.sealed_layers[usize::from(lane.0)].load(Relaxed)
+    }
+
+    /// The most sealed layers that any shard has.
+    pub fn sealed_layers_max(&self) -> usize {
+        self.sealed_layers.iter().map(|count| count.load(Relaxed)).max().unwrap_or(0)
     }
 
     pub fn set_entry_bytes(&self, core: CoreId, bytes: u64) {

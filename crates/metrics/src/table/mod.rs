@@ -170,6 +170,7 @@ metrics! {
         // The store.
         keys: sum Gauge "etcd_debugging_mvcc_keys_total" "Keys.";
         shards: sum Gauge "cored_shards" "Shards that own a range of keys.";
+        range_moves: sum Counter "cored_range_moves_total" "Key ranges moved to another shard.";
         put_bytes: sum Gauge "etcd_debugging_mvcc_total_put_size_in_bytes"
             "Bytes of keys and values that were put.";
         db_bytes: sum Gauge "etcd_mvcc_db_total_size_in_bytes"

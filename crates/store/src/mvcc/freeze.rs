@@ -102,6 +102,7 @@ impl Store {
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
         self.restart_tallies();
         self.counts.keep_within(&ranges);
+        self.forget_layers_outside(&ranges);
         self.checkpoint.own(ranges, self.collected());
     }
 

@@ -142,6 +142,18 @@ impl Store {
         false
     }
 
+    /// Stops consulting other stores' layers that have no key in `ranges`. That frees nothing,
+    /// because the store that has sealed a layer keeps it for the next checkpoint.
+    pub(super) fn forget_layers_outside(&mut self, ranges: &[KeyRange]) {
+        let is_read = |layer: &Layer| ranges.iter().any(|range| layer.has_key_in(range));
+        self.sealed.retain(|sealed| sealed.is_own || is_read(&sealed.layer));
+    }
+
+    /// The number of sealed layers that a read may have to consult.
+    pub fn sealed_count(&self) -> usize {
+        self.sealed.len()
+    }
+
     fn add_sealed(&mut self, sealed: SealedLayer) {
         self.sealed.push(sealed);
         self.sealed.sort_by_key(|sealed| sealed.layer.latest_revision());

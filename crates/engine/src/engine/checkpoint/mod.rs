@@ -2,7 +2,7 @@
 //! position n, and its [cuts](crate::lane::Cuts) follow from n (R16).
 //!
 //! A checkpoint starts when the logs, the new versions or the reclaimable bytes reach their limit,
-//! after a range move, or on request.
+//! or on request. Reads and range moves start none: the balancer waits for the next one.
 //!
 //! ```text
 //! who      does

@@ -29,6 +29,7 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
         layers.extend(state.shard.store().frozen());
         cuts.push((state.lane(), state.cuts.advance(state.group.lane(), epoch, at)));
     }
+    core.publish_sealed_layers();
     let term = core.lanes.iter().map(|state| state.group.term()).max().unwrap_or(0);
     core.send(CoreId(0), Message::Frozen { layers, cuts, term }, fx);
 }
@@ -54,6 +55,7 @@ pub fn swap(
     if checkpoint.is_partial() {
         return core.send(from, Message::Swapped { dropped }, fx);
     }
+    core.publish_sealed_layers();
     let is_peer_copying = core.order.checkpoints().is_copied(core.now_ms());
     let has_too_many = core.order.lanes().entry_bytes() > copied_bytes_max;
     for state in &mut core.lanes {

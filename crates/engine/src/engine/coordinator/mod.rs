@@ -52,9 +52,6 @@ use full_members::{OwnSpace, SpaceReports};
 use import::Imports;
 pub(super) use quota::publish_quota;
 
-/// After this many range moves, the balancer waits for a checkpoint.
-const SEALED_LAYERS_MAX: usize = 16;
-
 /// State that exists only on the leader. It is dropped as a whole when the epoch ends.
 #[derive(Default)]
 pub(super) struct Leadership {
@@ -462,24 +459,19 @@ impl Coordinator {
     }
 
     /// Ends a move that must give up. Starts the balancer's next move, if one is due and this member can
-    /// afford it. A move seals a layer, which reads consult until a checkpoint has replaced it. For a
-    /// moment, it can also double the memory of the lease index.
+    /// afford it. For a moment, a move can double the memory of the lease index.
     pub(super) fn balance(&mut self, core: &mut Core, fx: &mut Effects) {
         self.check_move_deadline(core, fx);
         let memory = &core.order.usage().memory;
-        let can_afford = self.checkpoint.sealed_layers() < SEALED_LAYERS_MAX
-            && memory.leased_bytes() <= memory.unused_bytes();
+        let can_afford = memory.leased_bytes() <= memory.unused_bytes();
         if can_afford && self.moves.balance(core) {
             self.begin_waiting_move(core, fx);
         }
     }
 
     /// Finishes a range move and starts the searches and operations that were waiting for it.
-    pub(super) fn move_ended(&mut self, core: &mut Core, has_layers: bool, fx: &mut Effects) {
+    pub(super) fn move_ended(&mut self, core: &mut Core, fx: &mut Effects) {
         self.moves.arrived(core, fx);
-        if has_layers {
-            self.checkpoint.layers_moved();
-        }
         for request in std::mem::take(&mut self.leading.searches.waiting) {
             self.begin_search(core, request, fx);
         }

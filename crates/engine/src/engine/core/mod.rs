@@ -418,6 +418,13 @@ impl Core {
         }
     }
 
+    /// Call after the layers of one of this core's shards have changed.
+    pub(super) fn publish_sealed_layers(&self) {
+        for state in self.lanes.iter() {
+            self.order.lanes().set_sealed_layers(state.lane(), state.shard.store().sealed_count());
+        }
+    }
+
     /// Charges `kept_bytes` to the quota, for the shard at `index`. A put with `ignore_value`
     /// stores the key's existing value again, and the size of the request does not show those
     /// bytes. Charging them now lets the next write's quota check see them. At the end of the turn,

@@ -284,9 +284,7 @@ fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut
                 engine.message(from, message, fx);
             }
         }
-        Message::Arrived { has_layers } => {
-            engine.coordinate(|coordinator, core| coordinator.move_ended(core, has_layers, fx))
-        }
+        Message::Arrived => engine.coordinate(|coordinator, core| coordinator.move_ended(core, fx)),
         Message::Load { busy_us, loads } => {
             engine.coordinate(|coordinator, _| {
                 coordinator.moves.loads.core_reported(from, busy_us, loads)

@@ -13,8 +13,8 @@ pub enum Message {
     HandOver(RangeMove),
     /// The range that is moving to lane `to`.
     Keys { to: LaneId, keys: MovedKeys },
-    /// The new owner has the range. `has_layers` is set if it came with sealed layers.
-    Arrived { has_layers: bool },
+    /// The new owner has the range.
+    Arrived,
     /// To the coordinator, for the balancer: the sender's CPU time and the load of each of its
     /// shards, both since its last report.
     Load { busy_us: u64, loads: Vec<Load> },

@@ -32,6 +32,8 @@ pub struct RangeMoves {
     applied: Option<RangeMove>,
     /// Whether the keys of `applied` are being sent.
     is_handing_over: bool,
+    /// The hand-overs that this member has completed since startup.
+    pub completed: u64,
     pub loads: LoadCollector,
     balancer: Balancer,
     /// Whether the load or the range map has changed since the last balancing decision.
@@ -53,6 +55,7 @@ impl RangeMoves {
             current: None,
             applied: None,
             is_handing_over: false,
+            completed: 0,
             loads: LoadCollector::new(core.core_count),
             balancer: Balancer::new(core.lane_count, core.core_count, &core.limits),
             is_due: false,
@@ -117,6 +120,14 @@ impl RangeMoves {
         let Some(Move { range, to }) = self.balancer.decide(&core.control.map, is_cluster) else {
             return false;
         };
+        // At worst, the new owner has its own layers, all those of the old owner, and the one that
+        // this move seals. The rule leaves most room for moves to unused shards, which add a core.
+        let shards = [core.control.map.lane_of(&range.start), to];
+        let layers: usize = shards.iter().map(|lane| core.order.lanes().sealed_layers(*lane)).sum();
+        if layers >= core.limits.sealed_layers {
+            probe("the balancer waits for a checkpoint");
+            return false;
+        }
         self.plan(core, range, to)
     }
 
@@ -209,6 +220,7 @@ impl RangeMoves {
         debug_assert!(self.is_handing_over, "keys arrived without a hand-over");
         let lane = self.applied.take().expect("a running hand-over").from;
         self.is_handing_over = false;
+        self.completed += 1;
         self.is_due = true;
         // A checkpoint or the next move may be waiting for this hand-over.
         core.want_turn();

@@ -17,7 +17,9 @@
 //!
 //! The *hand-over*, from `HandOver` to `Arrived`, needs no quorum, and continues even if the role
 //! changes. It copies nothing: the old owner seals what it has, and both owners read that. They then
-//! adopt the leased keys and the watchers in small steps, and a checkpoint replaces the versions.
+//! adopt the leased keys and the watchers in small steps. The sealed versions stay until the next
+//! checkpoint, which a move does not start. The balancer waits for it if reads would otherwise have to
+//! consult too many layers.
 //!
 //! `director` has core 0's steps, `steps` has those of the two owners, and `loads` collects the
 //! load reports for the balancer.

@@ -22,6 +22,7 @@ impl Core {
         let owned = self.control.map.of_lane(from).collect();
         let at = self.revision();
         let keys = self.lane(from).shard.export(range, at, owned);
+        self.publish_sealed_layers();
         self.want_turn();
         self.send(self.core_of(to), Message::Keys { to, keys }, fx);
     }
@@ -37,11 +38,11 @@ impl Core {
         let owned = self.control.map.of_lane(to).collect();
         let state = self.lane(to);
         state.arriving.take().expect("keys arrive after their move was applied");
-        let has_layers = !keys.layers.is_empty();
         state.shard.import(keys, owned);
         let waiting = std::mem::take(&mut state.awaiting_keys);
+        self.publish_sealed_layers();
         self.want_turn();
-        self.send(CoreId(0), Message::Arrived { has_layers }, fx);
+        self.send(CoreId(0), Message::Arrived, fx);
         waiting
     }
 

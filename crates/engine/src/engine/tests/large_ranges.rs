@@ -53,7 +53,10 @@ fn a_large_range_is_read_at_one_revision_despite_concurrent_changes() {
     assert!(versions(&node) > KEYS);
     drop(large);
     node.tick(1000);
-    // The move has sealed the garbage, so the checkpoint that follows it frees that.
+    // The move has sealed the garbage, so only a checkpoint frees it.
+    assert!(node.build.is_none(), "the move has started a checkpoint");
+    node.send(0, Request::Checkpoint);
+    node.settle();
     node.finish_build();
     assert_eq!(versions(&node), 0);
     let checkpoint = node.engines[0].core.lanes[0].shard.store().checkpoint().expect("swapped in");

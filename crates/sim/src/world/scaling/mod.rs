@@ -6,6 +6,8 @@
 
 mod bench;
 #[cfg(test)]
+mod layers;
+#[cfg(test)]
 mod pauses;
 #[cfg(test)]
 mod stalls;

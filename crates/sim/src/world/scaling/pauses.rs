@@ -3,8 +3,6 @@
 //! Each key has two versions, a lease and a watcher. A bystander keeps writing and reading one of
 //! the keys, while the members do what they do by themselves.
 
-use std::collections::BTreeSet;
-
 use cored_store::types::{KeyRange, LaneId};
 
 use super::*;
@@ -129,6 +127,10 @@ fn pauses(keys: u64) -> Vec<Pause> {
     cluster.stall_builds(true);
     let mut pauses = vec![cluster.during("a move of new versions", |it| it.move_to(1))];
     assert_eq!(cluster.owner_of_upper_keys(), [1; 6]);
+    for member in 0..3 {
+        cluster.bench.world.members[member].order.checkpoints().request();
+    }
+    pauses.push(cluster.during("the start of a checkpoint", |_| {}));
     pauses.push(cluster.during("a move during a checkpoint", |it| it.move_to(0)));
     assert_eq!(cluster.owner_of_upper_keys(), [0; 6]);
     pauses.push(cluster.during("the end of a checkpoint", |it| it.stall_builds(false)));
@@ -163,20 +165,4 @@ fn what_a_member_does_by_itself_delays_a_request_no_longer_in_a_larger_store() {
         assert!(large.rounds <= small.rounds + ROUNDS_PER_MS, "{small:?}, {large:?}");
         assert!(large.turn_entries <= TURN_ENTRIES_MAX, "{large:?}");
     }
-}
-
-#[test]
-fn the_balancer_waits_for_a_checkpoint_before_reads_have_too_many_layers() {
-    let mut bench = Bench::start(1, 32, Limits { shards_min: 32, ..Limits::SERVER });
-    let shards_after_spreading = |bench: &mut Bench| {
-        spread(bench, 0);
-        let map = &bench.world.members[0].cores[0].engine.control().map;
-        map.starts().iter().map(|(_, lane)| *lane).collect::<BTreeSet<_>>().len()
-    };
-    bench.world.members[0].builds_stalled = true;
-    fill(&mut bench);
-    let shards = shards_after_spreading(&mut bench);
-    assert!((2..=17).contains(&shards), "{shards} shards after at most 16 moves");
-    bench.world.members[0].builds_stalled = false;
-    assert_eq!(shards_after_spreading(&mut bench), 32);
 }

@@ -259,6 +259,20 @@ fn garbage_that_a_move_has_sealed_stops_counting_as_in_use_without_a_checkpoint(
 }
 
 #[test]
+fn a_store_stops_consulting_a_layer_whose_keys_have_moved_on() {
+    let (mut first, mut second) = (Store::default(), Store::default());
+    put(&mut first, 2, "a", "1");
+    second.import(first.export(&KeyRange::all(), Revision(2)));
+    first.own(Vec::new());
+    assert_eq!([first.sealed_count(), second.sealed_count()], [1, 1]);
+    first.import(second.export(&KeyRange::all(), Revision(2)));
+    first.own(vec![KeyRange::all()]);
+    second.own(Vec::new());
+    assert_eq!([first.sealed_count(), second.sealed_count()], [1, 0]);
+    assert!(first.latest(b"a").is_some());
+}
+
+#[test]
 fn a_hash_step_skips_a_bounded_number_of_moved_versions() {
     let (mut from, mut to) = (Store::default(), empty_frozen_at(100));
     for at in 2..=100 {

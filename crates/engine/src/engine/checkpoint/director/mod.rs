@@ -66,9 +66,6 @@ pub struct CheckpointDirector {
     /// Whether the latest checkpoint or the one in progress has pinned garbage, as last passed to
     /// `Pins::set_behind`. Stays set until a checkpoint without such garbage is complete.
     has_pinned_garbage: bool,
-    /// The moves of sealed layers since the last freeze, and those that the checkpoint in progress covers.
-    moves_since_freeze: usize,
-    frozen_moves: usize,
     shutdown: Shutdown,
 }
 
@@ -113,8 +110,6 @@ impl CheckpointDirector {
             defragmentation: None,
             finished_defragmentation: None,
             has_pinned_garbage: false,
-            moves_since_freeze: 0,
-            frozen_moves: 0,
             shutdown: Shutdown::default(),
         }
     }
@@ -220,7 +215,6 @@ impl CheckpointDirector {
             return core.want_turn();
         };
         self.properties.keeps_pinned = compacted < core.control.compacted;
-        self.frozen_moves = std::mem::take(&mut self.moves_since_freeze);
         let mut control = Vec::new();
         let release = core.release();
         for record in core.control.controls_except_leases() {
@@ -384,7 +378,6 @@ impl CheckpointDirector {
             return self.start_build(core, build, fx);
         }
         self.stage = Stage::Idle;
-        self.frozen_moves = 0;
         self.policy.on_finished(core.now_ms());
         self.controller.on_finished(core.now_ms());
         self.update_throttle(core, fx);

@@ -1,11 +1,12 @@
-//! The events that can start a checkpoint: ticks, requests from clients and peers, range moves, a
-//! full disk and shutdown. This file gathers the facts on which the
+//! The events that can start a checkpoint: ticks, requests from clients and peers, a full disk and
+//! shutdown. This file gathers the facts on which the
 //! [policy](crate::engine::checkpoint::policy) decides.
 
 use std::collections::BTreeMap;
 
 use cored_store::format_version::{Downgrade, Release};
 use cored_store::mvcc::checkpoint::Checkpoint;
+use cored_store::probe::probe;
 use cored_store::types::Revision;
 
 use super::{CheckpointDirector, FOR_CLIENT, STOP_MS};
@@ -85,8 +86,11 @@ impl CheckpointDirector {
         {
             return Some("the disk may be full");
         }
-        if self.moves_since_freeze > 0 {
-            return Some("a range has moved");
+        // The balancer keeps the leader's shards within the limit. A shard has twice as many layers
+        // only if the leader has replaced its own meanwhile, in checkpoints that writes have paid for.
+        if core.order.lanes().sealed_layers_max() >= 2 * core.limits.sealed_layers {
+            probe("a member has many more sealed layers than the balancer allows");
+            return Some("reads consult too many layers");
         }
         None
     }
@@ -185,17 +189,6 @@ impl CheckpointDirector {
             Stage::Idle => self.begin(FOR_CLIENT, core, fx),
             _ => fx.start(BackgroundWork::Hurry(100)),
         }
-    }
-
-    /// Called after a hand-over of sealed layers, which makes a checkpoint due. Until then, reads
-    /// consult those layers, and a compaction cannot free the garbage in them.
-    pub fn layers_moved(&mut self) {
-        self.moves_since_freeze += 1;
-    }
-
-    /// An upper bound on the layers that range moves have sealed, and no checkpoint has replaced.
-    pub fn sealed_layers(&self) -> usize {
-        self.moves_since_freeze + self.frozen_moves
     }
 
     /// Starts a checkpoint if a peer needs to copy one, or the growth has reached a threshold. Called
