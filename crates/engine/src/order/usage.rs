@@ -131,6 +131,12 @@ impl Usage {
         quota_bytes >= 0 && 2 * bytes > quota_bytes
     }
 
+    /// Whether `bytes` more would reach the quota in force. False if there is no quota.
+    pub fn would_reach_quota(&self, bytes: u64) -> bool {
+        let quota_bytes = self.quota_bytes();
+        quota_bytes >= 0 && self.bytes_in_use().saturating_add_unsigned(bytes) >= quota_bytes
+    }
+
     /// Updates one core's bytes in use from its last reported value `before` to `now`.
     pub fn changed(&self, before: i64, now: i64) {
         if before != now {

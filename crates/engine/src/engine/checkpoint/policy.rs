@@ -88,7 +88,7 @@ pub struct Observation {
     pub in_use_bytes: u64,
     /// A new checkpoint could drop the history below this revision.
     pub collectable: Revision,
-    /// Whether the quota is half used, and the latest checkpoint keeps compacted versions for reads
+    /// Whether writes near the quota, and the latest checkpoint keeps compacted versions for reads
     /// that have since finished. Its garbage is only estimated, so they may count toward the quota.
     pub is_quota_short: bool,
     /// See [`Checkpoint::needs_cleaning`].

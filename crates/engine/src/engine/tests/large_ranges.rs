@@ -86,7 +86,7 @@ fn a_pinned_read_fails_instead_of_keeping_the_store_above_its_quota() {
 }
 
 #[test]
-fn a_checkpoint_that_has_kept_versions_for_a_read_is_replaced_after_it() {
+fn a_checkpoint_that_has_kept_versions_for_a_read_is_replaced_when_writes_near_the_quota() {
     let mut node = two();
     let large = "v".repeat(ReadLimits::RANGE.bytes);
     (0..10).for_each(|n| _ = node.put(0, &n.to_string(), ""));
@@ -106,7 +106,12 @@ fn a_checkpoint_that_has_kept_versions_for_a_read_is_replaced_after_it() {
     assert!(node.build.is_none());
     drop(pinned);
     // Checkpoints that only free space are two seconds apart.
-    (0..20).for_each(|_| node.tick(100));
+    (0..30).for_each(|_| node.tick(100));
+    assert!(node.build.is_none(), "a read has started a checkpoint");
+    let written = &large[..large.len() / 3];
+    node.put(0, "b", written);
+    (0..11).for_each(|_| node.tick(100));
     complete_build(&mut node);
-    assert!(node.order.usage().bytes_in_use() < 1000 && node.build.is_none());
+    assert!(node.order.usage().bytes_in_use() < written.len() as i64 + 1000);
+    assert!(node.build.is_none());
 }

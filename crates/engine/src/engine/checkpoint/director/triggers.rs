@@ -99,11 +99,14 @@ impl CheckpointDirector {
         let usage = core.order.usage();
         let has_released_versions =
             self.properties.keeps_pinned && collectable == core.control.compacted;
+        // Writes decide, not the end of the read: they must have used half of the room that was left.
+        let is_near_quota =
+            usage.is_half_full() && usage.would_reach_quota(self.policy.grown().memory_bytes);
         Observation {
             now_ms: core.now_ms(),
             in_use_bytes: u64::try_from(usage.bytes_in_use()).unwrap_or(0),
             collectable,
-            is_quota_short: has_released_versions && usage.is_half_full(),
+            is_quota_short: has_released_versions && is_near_quota,
             // Skip the search for garbage in the files while it is too soon to remove it.
             needs_cleaning: self.policy.may_shrink(core.now_ms())
                 && self.latest.as_deref().is_some_and(Checkpoint::needs_cleaning),
