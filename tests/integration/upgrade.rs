@@ -64,11 +64,15 @@ fn wait_for_version(cluster: &Cluster, wanted: &str) {
 
 /// Restarts a member with `binary`, and checks that it can write.
 fn replace(cluster: &mut Cluster, at: usize, binary: PathBuf) {
+    replace_with_flags(cluster, at, binary, &[]);
+}
+
+fn replace_with_flags(cluster: &mut Cluster, at: usize, binary: PathBuf, flags: &[&str]) {
     cluster.members[at].process.signal(libc::SIGTERM);
     let (status, output) = cluster.members[at].process.end();
     assert!(status.success(), "{output}");
     cluster.members[at].place.binary = binary;
-    cluster.restart_with(at, |command| _ = command.env("CORED_MIN_SHARDS", "2"));
+    cluster.restart_with(at, |command| _ = command.env("CORED_MIN_SHARDS", "2").args(flags));
     cluster.wait_ready(at);
     grant(cluster, at);
 }
@@ -250,14 +254,16 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
     for (senders, receiver) in [(previous_release(), binary()), (binary(), previous_release())] {
         // One member keeps the cluster version at 0.7.
         let mut cluster = start(&previous_release());
-        (0..2).for_each(|at| replace(&mut cluster, at, senders.clone()));
+        let flags = ["--checkpoint-wal-bytes=1048576"];
+        (0..2).for_each(|at| replace_with_flags(&mut cluster, at, senders.clone(), &flags));
         write_large_values(&cluster, 1);
         cluster.members[2].process.kill();
         cluster.leader(&[0, 1]);
-        // A member keeps the entries after its second-latest checkpoint.
+        // 0.7 retains the entries of two checkpoints, and 0.8 one and a half times that flag.
+        let missed = "x".repeat(700_000);
         for _ in 0..3 {
             Http::connect(cluster.ports()[0])
-                .put("missed", "it")
+                .put("missed", &missed)
                 .expect("a response")
                 .expect("written");
             (0..2).for_each(|at| {

@@ -42,6 +42,10 @@ REPORT_END = ["python", "gateway"]
 NUMBERS = itertools.count()
 
 
+def is_cored(binary):
+    return "cored" in subprocess.run([binary, "--version"], capture_output=True, text=True).stdout
+
+
 class Library:
     def __init__(self, name, command, **options):
         self.name = name
@@ -109,8 +113,10 @@ class Store(Cluster):
         self.home = 0
         self.login = []
         self.seen = {}
-        # With these, etcd soon needs a snapshot for a member that lags.
+        # With these, the server soon needs a snapshot for a member that lags.
         flags = {"snapshot_count": 100, "snapshot_catchup_entries": 10}
+        if is_cored(binary):
+            flags["checkpoint_wal_bytes"] = 4 << 20
         super().__init__(name, binary, members, log_level="info", bcrypt_cost=4, auth_token_ttl=TOKEN_TTL_S, **flags)
 
     def close(self):
@@ -177,7 +183,7 @@ class Store(Cluster):
             # In all, more messages than a leader sends without an acknowledgment.
             for _ in range(200):
                 call(others[0], "/v3/kv/put", {"key": b64("filler"), "value": b64("x" * 20_000)}, TIMEOUT_S)
-            # cored writes a checkpoint for this, and keeps the entries since the one before it.
+            # cored writes a checkpoint for this, and then evicts the entries beyond its limit.
             for port in others:
                 call(port, "/v3/maintenance/defragment", {}, TIMEOUT_S)
         process.send_signal(signal.SIGCONT)
@@ -284,8 +290,7 @@ class Events:
 
 
 def test(clients, etcd, server):
-    is_cored = "cored" in subprocess.run([server, "--version"], capture_output=True, text=True).stdout
-    for name, binary in [("etcd", etcd), ("cored", server)] if is_cored else [("etcd", server)]:
+    for name, binary in [("etcd", etcd), ("cored", server)] if is_cored(server) else [("etcd", server)]:
         events = Events(clients, is_etcd=name == "etcd")
         with contextlib.closing(Store(name, binary, members=3)) as store:
             events.without_authentication(store)

@@ -281,8 +281,8 @@ impl Members<'_> {
         }
     }
 
-    /// Stops or kills a member until the others have only a checkpoint for it. They keep their
-    /// entries since the checkpoint before the latest one.
+    /// Stops or kills a member until the others have only a checkpoint for it. The load soon
+    /// exceeds the entries that they retain with so little memory.
     fn fall_behind(&mut self, soak: &Soak, at: usize, random: &mut Random) {
         let is_killed = random.coin();
         if is_killed {

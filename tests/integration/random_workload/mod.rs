@@ -121,10 +121,11 @@ impl Test {
             }
             scope.spawn(|| round.clean());
             round.wait_for_writes();
-            self.disturb(disturbance, round);
+            let calls = self.disturb(disturbance, round);
             round.wait_for_writes();
             drop(stop);
-            clients.into_iter().flat_map(|it| it.join().expect("a client panicked")).collect()
+            let joined = clients.into_iter().flat_map(|it| it.join().expect("a client panicked"));
+            joined.chain(calls).collect()
         });
         for port in &round.ports {
             let mut client = Client::of(*port, TIMEOUT);
@@ -139,11 +140,12 @@ impl Test {
         self.model.check(calls, &events);
     }
 
-    fn disturb(&mut self, disturbance: Disturbance, round: &Round) {
+    /// Returns the writes that it has made itself.
+    fn disturb(&mut self, disturbance: Disturbance, round: &Round) -> Vec<Call> {
         let victim = self.random.index(MEMBERS);
         match disturbance {
             Disturbance::MoveRanges => self.move_ranges(),
-            Disturbance::CatchUp => self.catch_up(victim, round),
+            Disturbance::CatchUp => return self.catch_up(victim, round),
             Disturbance::KillOne => {
                 self.cluster.members[victim].process.kill();
                 self.restart(victim);
@@ -153,6 +155,7 @@ impl Test {
                 (0..MEMBERS).for_each(|at| self.restart(at));
             }
         }
+        Vec::new()
     }
 
     fn restart(&mut self, at: usize) {
@@ -184,22 +187,28 @@ impl Test {
         }
     }
 
-    /// Keeps a member down until the others have only a checkpoint for it. They keep their entries
-    /// since the checkpoint before the latest one.
-    fn catch_up(&mut self, victim: usize, round: &Round) {
+    /// Keeps a member down until the others have only a checkpoint for it. They retain entries of up
+    /// to one and a half times their `--checkpoint-wal-bytes`.
+    fn catch_up(&mut self, victim: usize, round: &Round) -> Vec<Call> {
+        let mut calls = Vec::new();
         wait_until("a member copies a checkpoint", || {
             self.cluster.members[victim].process.kill();
-            for _ in 0..3 {
-                round.wait_for_writes();
-                let others = (0..MEMBERS).filter(|at| *at != victim);
-                others.for_each(|at| defragment(round.ports[at]));
+            round.wait_for_writes();
+            let mut client = Client::new(round.ports.clone(), 0, TIMEOUT);
+            for _ in 0..70 {
+                let value = vec![7; 100_000].into();
+                let put = pb::PutRequest { key: key(0), value, ..<_>::default() };
+                calls.push(round.call(&mut client, Op::RequestPut(put)));
             }
+            let others = (0..MEMBERS).filter(|at| *at != victim);
+            others.for_each(|at| defragment(round.ports[at]));
             self.restart(victim);
             let mut client = Client::of(round.ports[victim], TIMEOUT);
             let read = pb::RangeRequest { count_only: true, ..all_keys() };
             wait_for("it has caught up", || unless_interrupted(client.call::<()>(RANGE, &read)));
             self.cluster.members[victim].process.output.text().contains(COPIED)
         });
+        calls
     }
 
     /// Watches a random member from the model's revision up to `last`.

@@ -79,6 +79,7 @@ use crate::shard::Shard;
 use crate::timeouts::Timeouts;
 use checkpoint::director::CheckpointDirector;
 use checkpoint::growth::GrowthMeter;
+use checkpoint::retention::EntryRetention;
 use control::compaction::Compaction;
 use control::gc::GarbageCollection;
 use coordinator::Coordinator;
@@ -129,11 +130,7 @@ pub struct Engine {
     growth: GrowthMeter,
     reports: Reports,
     timers: Timers,
-    /// The leader keeps entries for unresponsive members only while all lanes' entries in memory
-    /// take at most this many bytes.
-    kept_bytes_max: u64,
-    /// Replaces `kept_bytes_max` while another member is copying this member's checkpoint.
-    copied_bytes_max: u64,
+    retention: EntryRetention,
 }
 
 impl Engine {
@@ -197,8 +194,10 @@ impl Engine {
             growth: GrowthMeter::new(if is_coordinator { setup.log_bytes } else { 0 }),
             reports: Reports::default(),
             timers: Timers::new(settings.raft_tick_ms),
-            kept_bytes_max: settings.checkpoint_bytes.min(settings.memory.versions_bytes_max) / 2,
-            copied_bytes_max: settings.memory.versions_bytes_max,
+            retention: EntryRetention::new(
+                settings.checkpoint_bytes,
+                settings.memory.versions_bytes_max,
+            ),
             core,
         }
     }

@@ -380,8 +380,10 @@ impl Storage {
         self.entries.front()
     }
 
+    /// The memory of the entries. A light load has an entry for each write, and a small write takes
+    /// less than the entry itself, which the queue may have allocated twice over.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.entries.len() * 2 * size_of::<Entry>()
     }
 
     /// Whether `state` must be logged, because its term or vote has changed. A new commit index

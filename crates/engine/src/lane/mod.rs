@@ -423,7 +423,7 @@ impl Group {
         self.node.store().first().map_or(self.last_index(), |first| first.index - 1)
     }
 
-    /// The size of the data of the entries in memory.
+    /// The memory that the entries take.
     pub fn bytes(&self) -> usize {
         self.node.store().bytes()
     }

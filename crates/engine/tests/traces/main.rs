@@ -48,6 +48,8 @@ pub enum Command {
     /// Shows each member's role, position and keys.
     Status,
     Put(String, String, #[arg(key = "lease", optional)] i64, #[arg(key = "at")] Option<u64>),
+    /// Puts a value of this many KiB.
+    PutLarge(String, usize),
     Get(String, #[arg(key = "at")] Option<u64>),
     /// `txn a 1 x 2` puts x=2 if a is 1.
     Txn(String, String, String, String),
@@ -115,6 +117,10 @@ fn request(command: &Command, epoch: u64) -> Request {
         Command::Put(key, value, lease, _) => {
             Request::Put(pb::PutRequest { lease: *lease, ..put(key, value) })
         }
+        Command::PutLarge(key, kib) => {
+            let value = vec![b'v'; kib << 10].into();
+            Request::Put(pb::PutRequest { key: bytes(key), value, ..Default::default() })
+        }
         Command::Get(key, _) => {
             Request::Range(pb::RangeRequest { key: bytes(key), ..Default::default() })
         }
@@ -168,5 +174,6 @@ macro_rules! scripts {
 
 scripts! {
     election, epoch_change, step_down, lease_expiry, cross_shard_transaction, checkpoint, catch_up,
+short_restart,
     range_move, member_replacement, takeover, priority
 }

@@ -17,6 +17,9 @@ use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
 use cored_store::watch::HubConfig;
 
+/// The traces report no growth of the logs, so this only limits the entries that are retained.
+const CHECKPOINT_BYTES: u64 = 16 << 10;
+
 const HUB: HubConfig = HubConfig {
     cluster_id: 1,
     member_id: 1,
@@ -122,7 +125,7 @@ impl Member {
                     first_term: 0,
                     members: self.first_membership.clone(),
                     order: Arc::clone(&self.order),
-                    checkpoint_bytes: 1 << 30,
+                    checkpoint_bytes: CHECKPOINT_BYTES,
                     scales_wal_limit: false,
                     memory: cored_engine::Memory::ample(1 << 30),
                     raft_tick_ms: 100,

@@ -33,6 +33,7 @@
 //! controller        core 0       chooses the rate of writes that checkpoints can follow
 //! defragmentation   core 0       a series of checkpoints that removes the garbage from the files
 //! steps             every core   freezes and swaps the core's shards
+//! retention         every core   limits the entries that stay in memory for other members
 //! growth            every core   measures log and memory usage since the last checkpoint
 //! ```
 
@@ -42,5 +43,6 @@ pub mod director;
 pub mod growth;
 mod policy;
 mod reason;
+pub mod retention;
 mod stage;
 pub mod steps;

@@ -9,6 +9,7 @@ use cored_store::probe::{probe, probe_if};
 use cored_store::redo::Epoch;
 use cored_store::types::{CoreId, LaneId, Position};
 
+use super::retention::EntryRetention;
 use crate::engine::core::Core;
 use crate::engine::message::checkpoint::Message;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
@@ -34,18 +35,14 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
     core.send(CoreId(0), Message::Frozen { layers, cuts, term }, fx);
 }
 
-/// Switches this core's shards to the new checkpoint, recycles the core's log up to `cuts`, and
-/// decides which older entries the lanes may now evict. If the checkpoint is partial, only the
-/// shards switch: it is not durable, so the log and the entries are still needed.
-///
-/// While a peer is copying a checkpoint, the lanes keep the older entries for it, unless the entries
-/// in memory exceed `copied_bytes_max`.
+/// Switches this core's shards to the new checkpoint, and recycles the core's log up to `cuts`. If the
+/// checkpoint is partial, only the shards switch: it is not durable, so the log is still needed.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
     checkpoint: &Arc<Checkpoint>,
     cuts: Arc<[Cut]>,
-    copied_bytes_max: u64,
+    retention: &EntryRetention,
     fx: &mut Effects,
 ) {
     let mut dropped = Vec::new();
@@ -56,16 +53,10 @@ pub fn swap(
         return core.send(from, Message::Swapped { dropped }, fx);
     }
     core.publish_sealed_layers();
-    let is_peer_copying = core.order.checkpoints().is_copied(core.now_ms());
-    let has_too_many = core.order.lanes().entry_bytes() > copied_bytes_max;
     for state in &mut core.lanes {
-        let index = cuts[usize::from(state.lane().0)].index;
-        let older = std::mem::replace(&mut state.checkpoint_index, index);
-        // Advancing `older_checkpoint_index` lets `evict_entries` drop entries that a peer lacks.
-        if !is_peer_copying || has_too_many {
-            state.older_checkpoint_index = older;
-        }
+        state.checkpoint_index = cuts[usize::from(state.lane().0)].index;
     }
+    retention.enforce(core);
     fx.rare.push(Effect::Recycle(cuts));
     core.send(from, Message::Swapped { dropped }, fx);
 }
@@ -76,7 +67,7 @@ pub fn swap(
 /// offer a checkpoint that contains the entry (R16). In a cluster, one of these must also hold:
 /// - All members have the entry. Unresponsive members do not count if the entries in memory are
 ///   too large.
-/// - An earlier checkpoint, usually the second-latest, contains the entry.
+/// - A checkpoint contained the entry when the entries in memory exceeded their [`EntryRetention`].
 /// - The entry precedes a downgrade.
 pub fn evict_entries(core: &mut Core) {
     let at = core.position();
@@ -89,7 +80,7 @@ pub fn evict_entries(core: &mut Core) {
         }
         let mut upto = state.cuts.current().index;
         if !core.members.is_alone {
-            let unneeded = state.replicated_index.max(state.older_checkpoint_index);
+            let unneeded = state.replicated_index.max(state.released_index);
             // A downgraded peer cannot read entries in the newer formats, so evict those entries
             // even if the peer lacks them. The peer then copies a checkpoint instead.
             upto = upto.min(unneeded.max(state.newer_formats_index));

@@ -51,9 +51,9 @@ pub(in crate::engine) struct LaneState {
     pub replicated_index: u64,
     /// The latest checkpoint contains the entries up to this index.
     pub checkpoint_index: u64,
-    /// An earlier checkpoint, usually the second-latest, contains the entries up to this index.
-    /// They may be evicted from memory even if a peer lacks them.
-    pub older_checkpoint_index: u64,
+    /// The entries up to this index may be evicted from memory even if a peer lacks them. At most
+    /// `checkpoint_index`.
+    pub released_index: u64,
     /// After a downgrade, the entries up to this index may be in the newer release's formats.
     pub newer_formats_index: u64,
     /// The shard's bytes in use, as last counted toward the quota.
@@ -76,7 +76,7 @@ impl LaneState {
             opened: Cut::default(),
             replicated_index: 0,
             checkpoint_index: 0,
-            older_checkpoint_index: 0,
+            released_index: 0,
             newer_formats_index: 0,
             bytes_in_use: 0,
             silent_ticks: BTreeMap::new(),
@@ -139,7 +139,9 @@ impl LaneState {
     }
 
     /// Updates `replicated_index` on each of the leader's Raft ticks. Unless `keeps_all` is set,
-    /// unresponsive members are ignored, so that the entries that only they lack can be evicted.
+    /// unresponsive members that lack even the oldest entry are ignored, so that the entries that only
+    /// they lack can be evicted. A member that has been down for days therefore goes first, and one
+    /// that is only restarting keeps its entries.
     /// The caller sets `keeps_all` while the entries of all lanes fit in their memory budget. Members
     /// that are left behind never count: the deletion that lets one return may be too large for it.
     pub fn update_replicated(&mut self, keeps_all: bool, memory: &MemoryUse) {
@@ -147,7 +149,9 @@ impl LaneState {
         for (member, matched) in self.group.followers() {
             let ticks = self.silent_ticks.entry(member).or_default();
             *ticks = if self.group.has_heard_from(member) { 0 } else { ticks.saturating_add(1) };
-            if (keeps_all || *ticks < UNRESPONSIVE_TICKS) && !memory.leaves_behind(member) {
+            let is_given_up =
+                !keeps_all && *ticks >= UNRESPONSIVE_TICKS && matched <= self.group.evicted_index();
+            if !is_given_up && !memory.leaves_behind(member) {
                 self.replicated_index = self.replicated_index.min(matched);
             }
         }

@@ -312,7 +312,7 @@ fn on_checkpoint(
             });
         }
         Message::Swap { checkpoint, cuts } => {
-            steps::swap(core, from, &checkpoint, cuts, engine.copied_bytes_max, fx);
+            steps::swap(core, from, &checkpoint, cuts, &engine.retention, fx);
             engine.queries.checkpoint_changed();
         }
         Message::Swapped { dropped } => {

@@ -2,6 +2,7 @@
 //! advances the timers of the lanes' Raft groups, and runs in a tick once `raft_tick_ms` has
 //! passed. Unused lanes and idle cores tick only once a second, so that they cost next to nothing.
 
+use crate::engine::checkpoint::retention;
 use crate::engine::{Engine, core::LaneState, members, transfer, turn::Effects};
 
 /// The interval of [`Input::Tick`](crate::Input::Tick) for a core with pending work.
@@ -87,11 +88,11 @@ impl Engine {
 
     /// The size of this core's in-memory log entries.
     pub fn entry_bytes(&self) -> u64 {
-        self.core.lanes.iter().map(|state| state.group.bytes() as u64).sum()
+        retention::entry_bytes(&self.core)
     }
 
     fn raft_tick(&mut self, fx: &mut Effects) {
-        self.core.order.lanes().set_entry_bytes(self.core.id, self.entry_bytes());
+        self.retention.enforce(&mut self.core);
         let core = &mut self.core;
         let timers = &mut self.timers;
         let now_ms = core.now_ms();
@@ -106,12 +107,7 @@ impl Engine {
         if is_quiet_tick {
             timers.quiet_tick_due_ms = now_ms + QUIET_TICKS * timers.raft_tick_ms;
         }
-        let entry_bytes_max = if core.order.checkpoints().is_copied(now_ms) {
-            self.copied_bytes_max
-        } else {
-            self.kept_bytes_max
-        };
-        let keeps_all = core.order.lanes().entry_bytes() <= entry_bytes_max;
+        let keeps_all = self.retention.includes_unresponsive(core);
         let is_leading = core.is_leading();
         for index in 0..core.lanes.len() {
             let state = &core.lanes[index];
