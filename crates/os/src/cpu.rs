@@ -69,6 +69,12 @@ impl CpuSample {
         }
         own + spare.max(0.0)
     }
+
+    /// How many CPUs this process has used since `earlier`, apart from the CPU time `except`.
+    pub fn used_since(&self, earlier: &CpuSample, except: Duration) -> f64 {
+        let used_s = self.own_s - earlier.own_s - except.as_secs_f64();
+        used_s.max(0.0) / (self.at - earlier.at).as_secs_f64()
+    }
 }
 
 fn idle_s(cpus: &[usize], read: Read<'_>) -> Option<f64> {
@@ -132,6 +138,16 @@ mod tests {
         let before = "cpu  1 1 1 200 0 1\ncpu0 1 1 1 100 0 1\ncpu1 1 1 1 100 0 1\nintr 1 2 3 4 5";
         let after = "cpu  9 9 9 325 25 9\ncpu0 1 1 1 200 0 1\ncpu1 9 9 9 125 25 9\nintr 9 9 9 9 9";
         assert_eq!(available(&[["/proc/stat", before, after]]), 1.5);
+    }
+
+    #[test]
+    fn the_time_of_some_threads_can_be_left_out() {
+        let began = Instant::now();
+        let seconds = Duration::from_secs;
+        let earlier = CpuSample::read(began, &[0, 1], seconds(5), &|_| None);
+        let sample = CpuSample::read(began + seconds(2), &[0, 1], seconds(8), &|_| None);
+        let used = [0, 2, 4].map(|except| sample.used_since(&earlier, seconds(except)));
+        assert_eq!(used, [1.5, 0.5, 0.0]);
     }
 
     #[test]

@@ -137,6 +137,8 @@ struct DriveLoop<D> {
     worked: Duration,
     /// Likewise since it was last reported.
     unreported: Duration,
+    /// What has been reported since the last tick.
+    reported: Duration,
     stopping: bool,
 }
 
@@ -163,6 +165,7 @@ impl<D: Disk> DriveLoop<D> {
             cpu_time: thread_cpu_time(),
             worked: Duration::ZERO,
             unreported: Duration::ZERO,
+            reported: Duration::ZERO,
             stopping: false,
             parts,
         }
@@ -285,7 +288,8 @@ impl<D: Disk> DriveLoop<D> {
         let cpu_time = thread_cpu_time();
         let busy_us =
             (cpu_time - std::mem::replace(&mut self.cpu_time, cpu_time)).as_micros() as u64;
-        engine.step(Input::Tick { logged_bytes, busy_us }, now_ms, fx);
+        let turns_us = std::mem::take(&mut self.reported).as_micros() as u64;
+        engine.step(Input::Tick { logged_bytes, busy_us, turns_us }, now_ms, fx);
         self.load.adapt(metrics, now_ms);
         let is_in_flight = |number| queue.is_in_flight(number);
         metrics.delayed.lock().unwrap_or_else(PoisonError::into_inner).retain(is_in_flight);
@@ -529,6 +533,7 @@ impl<D: Disk> DriveLoop<D> {
         self.worked += took;
         self.unreported += took;
         if self.unreported >= REPORTED_TIME {
+            self.reported += self.unreported;
             (self.parts.report_time)(std::mem::take(&mut self.unreported));
         }
         let Parts { engine, log, queue, metrics, links, .. } = &self.parts;

@@ -240,8 +240,8 @@ impl Engine {
             }
             Input::LogProgress { is_paced } => self.log.progressed(core.now_ms(), is_paced),
             Input::Read(id, values) => core.value_reads.read_done(id, values),
-            Input::Tick { logged_bytes, busy_us } => {
-                self.reports.busy_us += busy_us;
+            Input::Tick { logged_bytes, busy_us, turns_us } => {
+                self.reports.add_time(core, busy_us, turns_us);
                 self.growth.logged(logged_bytes);
                 self.tick(fx);
             }

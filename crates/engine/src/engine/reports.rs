@@ -1,11 +1,14 @@
 //! A core's periodic reports of its load and its bytes in use, and the log events that tell
 //! operators about elections and leader changes.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use cored_store::types::CoreId;
 
 use crate::engine::core::Core;
 use crate::engine::message::moves;
 use crate::engine::turn::{Effects, LogEvent};
+use crate::route::balance::demand::CoreTime;
 use crate::route::balance::shards_min;
 
 /// Interval between load reports, and between balancing decisions.
@@ -29,14 +32,21 @@ pub const LEASE_MEMORY_BYTES: usize = 256;
 pub struct Reports {
     /// Requests since the last load report.
     pub requests: u64,
-    /// The CPU time of this core's thread since the last load report.
-    pub busy_us: u64,
+    /// This core's time since the last load report.
+    time: CoreTime,
     load_due_ms: u64,
     /// The last reported size of the leases.
     lease_bytes: i64,
 }
 
 impl Reports {
+    /// Adds the times of an [`Input::Tick`](crate::Input::Tick).
+    pub fn add_time(&mut self, core: &Core, busy_us: u64, turns_us: u64) {
+        self.time.busy_us += busy_us;
+        self.time.turns_us += turns_us;
+        core.order.activity().cores_cpu_us.fetch_add(busy_us, Relaxed);
+    }
+
     /// Tells the stall detector that this core is alive. In the first tick of each second, also
     /// reports the core's load to the coordinator. Returns whether this is such a first tick.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
@@ -67,15 +77,15 @@ impl Reports {
             }
         }
         self.requests = 0;
-        let busy_us = std::mem::take(&mut self.busy_us);
-        if busy_us >= REPORTED_US_MIN || !loads.is_empty() {
-            core.send(CoreId(0), moves::Message::Load { busy_us, loads }, fx);
+        let time = std::mem::take(&mut self.time);
+        if time.busy_us >= REPORTED_US_MIN || !loads.is_empty() {
+            core.send(CoreId(0), moves::Message::Load { time, loads }, fx);
         }
         true
     }
 
     /// Whether this core has so much load that its next report must be on time. This depends
-    /// on `BUSY_OPERATIONS`, and not on `busy_us`.
+    /// on `BUSY_OPERATIONS`, and not on its CPU time.
     pub fn is_busy(&self, core: &Core) -> bool {
         let operations = core.lanes.iter().map(|state| state.shard.sampled_operations());
         self.requests >= BUSY_OPERATIONS || operations.sum::<u64>() >= BUSY_OPERATIONS

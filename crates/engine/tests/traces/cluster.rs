@@ -83,7 +83,9 @@ impl Cluster {
     pub fn tick(&mut self) {
         self.now_ms += 100;
         let cores = self.members.values_mut().flat_map(|member| &mut member.cores);
-        cores.for_each(|core| core.inputs.push(Input::Tick { logged_bytes: 0, busy_us: 0 }));
+        cores.for_each(|core| {
+            core.inputs.push(Input::Tick { logged_bytes: 0, busy_us: 0, turns_us: 0 })
+        });
         self.settle();
     }
 

@@ -299,7 +299,8 @@ impl World {
             let logged_bytes = core.take_logged_bytes();
             core.ticked_ms = now_ms;
             let busy_us = core.take_busy_us();
-            core.inputs.push_back(Input::Tick { logged_bytes, busy_us });
+            // There are no connections here, so all of the time is the engine's.
+            core.inputs.push_back(Input::Tick { logged_bytes, busy_us, turns_us: busy_us });
         }
         let _ = core.log.tick(now_ms);
     }

@@ -285,9 +285,9 @@ fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut
             }
         }
         Message::Arrived => engine.coordinate(|coordinator, core| coordinator.move_ended(core, fx)),
-        Message::Load { busy_us, loads } => {
+        Message::Load { time, loads } => {
             engine.coordinate(|coordinator, _| {
-                coordinator.moves.loads.core_reported(from, busy_us, loads)
+                coordinator.moves.loads.core_reported(from, time, loads)
             });
         }
     }

@@ -4,6 +4,7 @@
 
 use cored_store::types::{KeyRange, LaneId};
 
+use crate::route::balance::demand::CoreTime;
 use crate::route::load::Load;
 use crate::shard::MovedKeys;
 
@@ -17,7 +18,7 @@ pub enum Message {
     Arrived,
     /// To the coordinator, for the balancer: the sender's CPU time and the load of each of its
     /// shards, both since its last report.
-    Load { busy_us: u64, loads: Vec<Load> },
+    Load { time: CoreTime, loads: Vec<Load> },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -2,14 +2,14 @@
 //! Once per second, it combines them into a [`Second`], the input of the balancer, and tells the
 //! frontend how many cores should serve connections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 
 use cored_store::types::CoreId;
 
 use crate::engine::core::Core;
 use crate::engine::reports::REPORT_MS;
-use crate::route::balance::demand::{DemandHistory, demand_us};
+use crate::route::balance::demand::{CoreTime, CpuHistory, CpuTime, DemandHistory};
 use crate::route::balance::{Second, shards_min};
 use crate::route::load::{Distribution, Load};
 
@@ -25,9 +25,10 @@ const FOLLOWER_REPORT_MS: u64 = 1250;
 /// The reports that the next call of [`LoadCollector::take`] combines.
 pub struct LoadCollector {
     loads: Vec<Load>,
-    /// For each core, the CPU time that it has reported since `take` last returned a load.
-    busy_us: Vec<u64>,
-    /// This member's own demand, whatever its role.
+    /// For each core, the time that it has reported since `take` last returned a load.
+    times: Vec<CoreTime>,
+    cpus: CpuHistory,
+    /// This member's demand for cores that serve connections, whatever its role.
     demand: DemandHistory,
     /// Each follower's latest report.
     followers: BTreeMap<u64, FollowerReport>,
@@ -45,15 +46,18 @@ impl LoadCollector {
     pub fn new(core_count: u16) -> LoadCollector {
         LoadCollector {
             loads: Vec::new(),
-            busy_us: vec![0; usize::from(core_count)],
+            times: vec![CoreTime::default(); usize::from(core_count)],
+            cpus: CpuHistory::default(),
             demand: DemandHistory::default(),
             followers: BTreeMap::new(),
             taken: 0,
         }
     }
 
-    pub fn core_reported(&mut self, from: CoreId, busy_us: u64, loads: Vec<Load>) {
-        self.busy_us[usize::from(from.0)] += busy_us;
+    pub fn core_reported(&mut self, from: CoreId, time: CoreTime, loads: Vec<Load>) {
+        let total = &mut self.times[usize::from(from.0)];
+        total.busy_us += time.busy_us;
+        total.turns_us += time.turns_us;
         self.loads.extend(loads);
     }
 
@@ -77,24 +81,39 @@ impl LoadCollector {
         let average = |load: Load| Load { operations: load.operations / seconds, ..load };
         let followers = self.followers.values().map(|report| report.load.clone());
         let keys = Distribution::new(self.loads.drain(..).map(average).chain(followers));
-        let busy_us: Vec<_> = self.busy_us.iter().map(|us| us / seconds).collect();
-        self.busy_us.fill(0);
-        let own_us = demand_us(&busy_us, core.order.activity().available_cpu_us.load(Relaxed));
-        self.demand.record(own_us);
-        self.publish_cores_in_use(core);
+        let per_second = |time: &CoreTime| CoreTime {
+            busy_us: time.busy_us / seconds,
+            turns_us: time.turns_us / seconds,
+        };
+        let times: Vec<_> = self.times.iter().map(per_second).collect();
+        self.times.fill(CoreTime::default());
+        let own_us = self.record_times(core, &times);
         let followers = self.followers.values().map(|report| report.demand_us);
         Some(Second { keys, demand_us: followers.fold(own_us, u64::max) })
     }
 
-    /// Connections use the cores that have keys. They use more if the demand or `--min-shards` is
-    /// higher, because watchers and keepalives are a load that no division of the keys spreads.
-    fn publish_cores_in_use(&self, core: &Core) {
-        let published = &core.order.activity().cores_in_use;
-        let mut count = self.demand.cores(published.load(Relaxed)).min(core.core_count.into());
+    /// Publishes the cores in use and the background threads after a second in which the cores took
+    /// these `times`. Returns this member's demand for lanes.
+    ///
+    /// Connections use the cores that have keys, those of `--min-shards`, and more if their demand is
+    /// higher.
+    fn record_times(&mut self, core: &Core, times: &[CoreTime]) -> u64 {
+        let activity = core.order.activity();
+        self.cpus.record(CpuTime {
+            available_us: activity.available_cpu_us.load(Relaxed),
+            background_us: activity.background_cpu_us.load(Relaxed),
+        });
+        self.demand.record(self.cpus.connections_demand_us(times));
+        let owners = core.control.map.starts().iter().map(|(_, lane)| core.core_of(*lane));
+        let owners: BTreeSet<_> = owners.map(|owner| usize::from(owner.0)).collect();
+        let wanted = self.demand.cores(activity.cores_in_use()).min(times.len());
+        let mut count = self.cpus.limit_cores(wanted);
         count = count.max(shards_min(core.lane_count, core.core_count, &core.limits));
-        for (_, lane) in core.control.map.starts() {
-            count = count.max(usize::from(core.core_of(*lane).0) + 1);
-        }
-        published.store(count, Relaxed);
+        count = count.max(owners.last().expect("the keys have an owner") + 1);
+        activity.cores_in_use.store(count, Relaxed);
+        let threads = self.cpus.background_threads(times).min(times.len());
+        activity.background_threads.store(threads, Relaxed);
+        let with_keys: Vec<_> = owners.iter().map(|owner| times[*owner]).collect();
+        self.cpus.lanes_demand_us(&with_keys)
     }
 }

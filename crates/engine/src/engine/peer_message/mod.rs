@@ -86,7 +86,7 @@ pub enum PeerMessage {
     /// The reads that a follower has served in the last second, if any, for the leader's balancer.
     Load {
         load: Load,
-        /// The follower's [demand](crate::route::balance::demand).
+        /// The follower's [demand](crate::route::balance::demand) for lanes.
         busy_us: u64,
     },
     /// The sender's leader priority. Sent to all members periodically, as long as any member's

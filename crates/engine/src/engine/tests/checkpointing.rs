@@ -350,7 +350,7 @@ fn small_writes_do_not_wait_for_large_ones() {
 fn a_single_member_with_a_long_log_ends_with_a_checkpoint_once_all_cores_stop() {
     let mut node = two();
     node.put(0, "a", "1");
-    node.turn(1, vec![Input::Tick { logged_bytes: 1 << 20, busy_us: 0 }]);
+    node.turn(1, vec![Input::Tick { logged_bytes: 1 << 20, busy_us: 0, turns_us: 0 }]);
     node.turn(1, vec![Input::Stop]);
     node.settle();
     assert_eq!(node.builds, 0);

@@ -30,6 +30,7 @@ mod pages;
 mod recovery;
 mod roles;
 mod saturation;
+mod spreading;
 mod tenants;
 mod turns;
 mod value_reads;
@@ -367,7 +368,7 @@ impl Node {
     fn tick(&mut self, ms: u64) {
         self.now_ms += ms;
         for core in 0..self.engines.len() {
-            self.turn(core, vec![Input::Tick { logged_bytes: 0, busy_us: 0 }]);
+            self.turn(core, vec![Input::Tick { logged_bytes: 0, busy_us: 0, turns_us: 0 }]);
         }
         self.settle();
     }

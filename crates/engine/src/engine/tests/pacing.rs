@@ -24,7 +24,7 @@ fn waiting_for_the_limit_of_the_disk_is_no_stall() {
     node.turn(0, vec![Input::Peer(LEADER, PeerMessage::Raft(LaneId(0), append))]);
     let mut is_stalled_after = |ms, progress: Option<Input>| {
         node.now_ms += ms;
-        let tick = Input::Tick { logged_bytes: 0, busy_us: 0 };
+        let tick = Input::Tick { logged_bytes: 0, busy_us: 0, turns_us: 0 };
         node.turn(0, progress.into_iter().chain([tick]).collect());
         node.order.is_stalled(node.now_ms)
     };

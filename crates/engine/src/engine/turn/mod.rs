@@ -163,6 +163,8 @@ pub enum Input {
         logged_bytes: u64,
         /// The CPU time of this core's thread since the last tick.
         busy_us: u64,
+        /// The duration of this core's turns since the last tick.
+        turns_us: u64,
     },
     /// To the coordinator: move a range to another lane. Ignored if the range spans several lanes
     /// or another move is in progress.

@@ -1,7 +1,7 @@
 //! Load balancing: picks the next range to move (R10).
 //!
 //! Every lane in use costs log writes, messages and wake-ups, so the keys stay on one core until
-//! more would help. The [`demand`] of the busiest member decides how many lanes hold keys: at least
+//! its engine is saturated. The [`demand`] of the busiest member decides how many lanes hold keys: at least
 //! `Limits::shards_min`, and at most one for each of the leader's cores. They are lanes 0 to n - 1, so
 //! each core has at most one lane with keys, also on every follower with at least n cores.
 //!
@@ -55,7 +55,7 @@ pub struct Move {
 pub struct Second {
     /// The operations on all members: their number, and samples of their keys.
     pub keys: Distribution,
-    /// The [`demand`] of the busiest member.
+    /// The busiest member's [`demand`] for lanes.
     pub demand_us: u64,
 }
 

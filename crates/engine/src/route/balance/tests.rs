@@ -2,7 +2,7 @@
 
 use cored_random::Random;
 
-use super::demand::{GATHER_SECONDS, demand_us};
+use super::demand::{CoreTime, CpuHistory, CpuTime, GATHER_SECONDS};
 use super::search::RANGES_PER_LANE_MAX;
 use super::*;
 use crate::route::load::{Load, Sampler};
@@ -89,8 +89,11 @@ impl Node {
             let wanted = cost * (operations * SCALE) as f64 / self.one_core_rate as f64;
             (1e6 * wanted.min(1.0).min(self.cpus / lanes)) as u64
         };
-        let busy_us: Vec<_> = self.operations.iter().map(busy_us).collect();
-        demand_us(&busy_us, (1e6 * self.cpus) as u64)
+        let in_turns = |busy_us| CoreTime { busy_us, turns_us: busy_us };
+        let times: Vec<_> = self.operations.iter().map(busy_us).map(in_turns).collect();
+        let mut cpus = CpuHistory::default();
+        cpus.record(CpuTime { available_us: (1e6 * self.cpus) as u64, background_us: 0 });
+        cpus.lanes_demand_us(&times)
     }
 
     fn lanes(&self) -> Vec<u16> {

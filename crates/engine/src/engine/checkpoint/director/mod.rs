@@ -230,7 +230,7 @@ impl CheckpointDirector {
             layers: Vec::new(),
             checkpoint: self.latest.clone(),
             defragments_through: self.defragmentation.as_mut().map(Defragmentation::begin_step),
-            threads: core.order.activity().cores_in_use(),
+            threads: core.order.activity().build_threads(),
         };
         self.properties.has_older_formats = core.control.version.downgrade == Downgrade::Written;
         self.stage = Stage::Freezing { missing: core.core_count, build, release, _pin: pin };
