@@ -18,6 +18,13 @@ pub const MUTANTS: &[Mutant] = &[
         replace: "if stage.is_building() && used_percent",
         with: "if false && stage.is_building() && used_percent",
     },
+    Mutant {
+        name: "the logs that startup has found count toward a checkpoint during the replay",
+        rule: "load",
+        file: "crates/engine/src/engine/checkpoint/growth.rs",
+        replace: "if core.is_restored() {",
+        with: "if true || core.is_restored() {",
+    },
 ];
 
 /// Detected under the same load with three members.

@@ -21,6 +21,8 @@ const MEASURE_BYTES: usize = 32 << 10;
 pub struct GrowthMeter {
     /// Log usage since startup. The shards count their memory themselves.
     log_bytes: u64,
+    /// The logs from before the startup, until they are added to `log_bytes`.
+    found_bytes: u64,
     /// The part of the total usage that was already reported or belongs to an earlier checkpoint.
     reported: Growth,
     /// The memory of the shards' leased keys, as last published.
@@ -32,7 +34,7 @@ pub struct GrowthMeter {
 impl GrowthMeter {
     /// `found_bytes` is the size of the logs that no checkpoint covered at startup.
     pub fn new(found_bytes: u64) -> GrowthMeter {
-        GrowthMeter { log_bytes: found_bytes, ..GrowthMeter::default() }
+        GrowthMeter { found_bytes, ..GrowthMeter::default() }
     }
 
     pub fn logged(&mut self, bytes: u64) {
@@ -51,6 +53,11 @@ impl GrowthMeter {
 
     /// Reports the growth since the last report. `last` is set at shutdown.
     pub fn report(&mut self, core: &mut Core, last: bool, fx: &mut Effects) {
+        // A checkpoint that is frozen during the replay does not cover the logs that were found. If
+        // they counted as frozen, they would be forgotten when it completes, and remain on the disk.
+        if core.is_restored() {
+            self.log_bytes += std::mem::take(&mut self.found_bytes);
+        }
         let growth = self.take(core);
         let shards = core.lanes.iter().map(|state| &state.shard);
         let leased_bytes = shards.map(|shard| shard.attached().memory_bytes()).sum();
