@@ -27,6 +27,8 @@
 //! checkpoint is still paced from its start. Otherwise clients would take half of its room in a burst,
 //! and leave so little for the one after it that another pause would follow.
 
+use cored_store::types::CoreId;
+
 use super::policy::Policy;
 use super::stage::Stage;
 use crate::engine::core::Core;
@@ -89,7 +91,7 @@ impl WriteController {
     }
 
     /// Publishes the rate and the state of the memory.
-    pub fn update(&mut self, core: &Core, policy: &Policy, stage: &Stage, fx: &mut Effects) {
+    pub fn update(&mut self, core: &mut Core, policy: &Policy, stage: &Stage, fx: &mut Effects) {
         let elapsed_ms = core.now_ms() - self.since_ms;
         let is_pause = stage.is_idle() && policy.due_for_growth().is_none();
         if is_pause && elapsed_ms >= self.expected_ms / 2 {
@@ -104,6 +106,11 @@ impl WriteController {
         if self.is_limiting != bytes_per_s.is_some() {
             self.is_limiting = bytes_per_s.is_some();
             fx.log_events.push(LogEvent::Decision(Decision::Backpressure { on: self.is_limiting }));
+            if !self.is_limiting {
+                // Their throttled writes need not wait for the next grant.
+                fx.wake.extend((1..core.core_count).map(CoreId));
+                core.want_turn();
+            }
         }
         core.order.write_budget().set_bytes_per_s(bytes_per_s, core.now_ms());
         core.order.usage().memory.publish(memory_state(policy));

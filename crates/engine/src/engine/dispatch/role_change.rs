@@ -120,7 +120,7 @@ impl Engine {
         self.core.set_role(change.requests);
         if let Some(coordinator) = &mut self.coordinator {
             // The rate of writes depends on the role.
-            coordinator.checkpoint.update_throttle(&self.core, fx);
+            coordinator.checkpoint.update_throttle(&mut self.core, fx);
         }
         if self.core.is_leading() {
             self.lead(fx);

@@ -277,7 +277,7 @@ impl CheckpointDirector {
         self.start_build(core, build, fx);
     }
 
-    fn start_build(&mut self, core: &Core, build: CheckpointBuild, fx: &mut Effects) {
+    fn start_build(&mut self, core: &mut Core, build: CheckpointBuild, fx: &mut Effects) {
         fx.start(BackgroundWork::Build(Box::new(build.clone())));
         self.stage = Stage::Building { build, retry_at_ms: None };
         self.update_throttle(core, fx);
@@ -405,7 +405,7 @@ impl CheckpointDirector {
     }
 
     /// Adjusts the rate of writes, and speeds up a build that is falling behind them.
-    pub fn update_throttle(&mut self, core: &Core, fx: &mut Effects) {
+    pub fn update_throttle(&mut self, core: &mut Core, fx: &mut Effects) {
         self.controller.update(core, &self.policy, &self.stage, fx);
         if self.stage.is_building() {
             fx.start(BackgroundWork::Hurry(self.build_percent()));
