@@ -3,6 +3,7 @@
 
 pub(crate) mod backups;
 mod cache;
+pub(crate) mod pool;
 mod priority;
 pub(crate) mod readers;
 pub(crate) mod worker;

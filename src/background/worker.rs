@@ -211,18 +211,14 @@ impl Scrub {
                 self.due = Instant::now() + pause_max;
                 return;
             };
-            let blocks = checkpoint.blocks();
-            let segments = &checkpoint.contents().segments;
-            self.part = (self.part + 1) % (blocks.len() + segments.len());
+            let contents = checkpoint.contents();
+            self.part = (self.part + 1) % contents.parts().count();
             if self.part == 0 {
                 checkpoints.report_missing_files();
             }
-            let part = match blocks.get(self.part) {
-                Some(block) => Part::block(block),
-                None => Part::segment(&segments[self.part - blocks.len()]),
-            };
+            let part = Part::all(contents).nth(self.part).expect("in range");
             let bytes = part.len_bytes();
-            let all_bytes = checkpoint.block_bytes() + checkpoint.segment_bytes();
+            let all_bytes = contents.len_bytes();
             let mut pace = Throttle::new(ThrottleOverride::default());
             if let Err(error) = part.check(checkpoint, &mut || pace.pause(0)) {
                 tracing::warn!(%error, "cannot read the checkpoint");
@@ -327,7 +323,8 @@ fn run(
                 compact_revision = found.manifest.compacted.0,
                 keys = found.checkpoint.keys(),
                 versions = found.checkpoint.versions(),
-                bytes = found.checkpoint.block_bytes() + found.checkpoint.segment_bytes(),
+                bytes = found.manifest.contents.len_bytes(),
+                deltas = found.manifest.contents.deltas.len(),
                 index_bytes = found.checkpoint.index_bytes(),
                 took = ?began.elapsed(),
                 "created a checkpoint"

@@ -46,11 +46,18 @@ pub const SINGLE: &[Mutant] = &[
         with: "None => {}",
     },
     Mutant {
-        name: "a checkpoint drops a segment that a rewritten block needs",
+        name: "a checkpoint drops a segment that one value needs",
         rule: "R16",
-        file: "crates/store/src/mvcc/build/merge.rs",
-        replace: "used.insert(stored.place.segment);",
-        with: "if self.build.previous.is_none_or(|old| !old.segments().contains_key(&stored.place.segment)) { used.insert(stored.place.segment); }",
+        file: "crates/store/src/mvcc/checkpoint/open.rs",
+        replace: "segment.live_values > 0",
+        with: "segment.live_values > 1",
+    },
+    Mutant {
+        name: "a delta omits a compacted tombstone",
+        rule: "R16",
+        file: "crates/store/src/mvcc/build/changes.rs",
+        replace: "version.modified < compacted && next.is_some_and(|next| next <= compacted)",
+        with: "is_garbage(version, next, compacted)",
     },
 ];
 

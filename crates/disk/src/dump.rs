@@ -130,6 +130,14 @@ impl<W: Write> Dump<W> {
             "checkpoint {number}: revision {at}, {compacted}, {live} keys in {} blocks",
             blocks.len()
         ));
+        if !contents.deltas.is_empty() {
+            let deltas = contents.deltas.len();
+            let rows: u64 =
+                contents.all_blocks().skip(blocks.len()).map(|it| u64::from(it.versions)).sum();
+            self.line(format_args!(
+                "checkpoint {number}: changed by {rows} rows in {deltas} deltas"
+            ));
+        }
         for (lane, cut) in cuts.iter().enumerate() {
             let index = cut.index;
             let term = cut.term;
@@ -138,7 +146,7 @@ impl<W: Write> Dump<W> {
             ));
         }
         let mut files: BTreeMap<_, (usize, u64)> = BTreeMap::new();
-        for block in blocks {
+        for block in contents.all_blocks() {
             let (count, bytes) = files.entry(block.file_id()).or_default();
             *count += 1;
             *bytes += u64::from(block.len);

@@ -15,7 +15,9 @@ pub fn index_bytes(contents: &Contents) -> u64 {
         let old_versions = u64::from(block.versions.saturating_sub(block.keys));
         u64::from(block.len).saturating_sub(old_versions * PACKING_SAVES_BYTES)
     };
-    contents.blocks.iter().map(packed_bytes).sum()
+    // Loading passes through the state after each delta.
+    let later = contents.deltas.iter().map(|delta| delta.index_bytes);
+    later.fold(contents.blocks.iter().map(packed_bytes).sum(), u64::max)
 }
 
 /// The least memory with which a member is not full.

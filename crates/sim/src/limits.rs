@@ -150,6 +150,18 @@ impl Sizes {
         }
     }
 
+    /// Like the server with one core, but with small files for a small threshold of new versions.
+    #[cfg(test)]
+    pub(super) fn scaled_down(memory_bytes: u64) -> Sizes {
+        Sizes {
+            memory_bytes,
+            block_bytes: 32 << 10,
+            step_bytes: 256 << 10,
+            value_segment_bytes: 256 << 10,
+            ..Sizes::like_server(1, Limits::SERVER)
+        }
+    }
+
     /// Includes a new, empty cache.
     pub(super) fn value_settings(self) -> ValueSettings {
         ValueSettings {

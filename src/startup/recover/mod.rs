@@ -20,12 +20,14 @@ use cored_disk::sizing;
 use cored_disk::staging::Stage;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
+use cored_store::mvcc::Workers;
 use cored_store::mvcc::checkpoint::{Checkpoint, ValueSettings};
 use cored_wal::disk::direct::{DirectDisk, IoBackend};
 
 use super::open::{Network, Opened, applicant};
 use super::prepare::Prepared;
 use super::standby;
+use crate::background::pool::BuildThreads;
 use crate::cluster::bootstrap;
 use crate::failure::Failure;
 use crate::memory::{allocator, governor, huge_pages};
@@ -102,6 +104,9 @@ impl StoredState {
         let mut settings = governor::value_settings(config.value_cache_bytes);
         settings.segment_bytes =
             settings.segment_bytes.min(disk_reserve::value_segment_bytes_max(data_dir.path()));
+        let cores = usize::from(config.cores);
+        settings.workers =
+            Workers { pool: Some(Arc::new(BuildThreads::new(cores))), threads: cores };
         let mut began = Instant::now();
         let open = |data_dir: &DataDirectory| open_checkpoints(data_dir, &settings);
         let mut opened = open(&data_dir);

@@ -132,7 +132,7 @@ impl Snapshot {
             row.offset = stored.offset;
         }
         self.checkpoint.check_values()?;
-        for row in &mut contents.blocks {
+        for row in contents.all_blocks_mut() {
             let block = Part::block(row).next(&self.checkpoint)?.unwrap_or_default();
             let stored = sink.block(&block)?;
             row.file = stored.file;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! NNNNNNNNNNNN.manifest       checkpoint N; the highest N is used; gets this name once its files are durable
-//! NNNNNNNNNNNN.blocks         blocks that checkpoint N wrote; later manifests may refer to them, too
+//! NNNNNNNNNNNN.blocks         the blocks or the delta that checkpoint N wrote; later manifests may refer to them
 //! NNNNNNNNNNNN.S.values       the segment with number S, which checkpoint N wrote; likewise
 //! NNNNNNNNNNNN.manifest.new   incomplete; removed at startup, along with unreferenced files
 //! ```
@@ -346,16 +346,17 @@ impl Checkpoints {
     /// If the result [is partial](Checkpoint::is_partial), nothing is published yet. The caller
     /// releases the old checkpoint, and repeats the call with the partial one in `build`.
     pub fn build(&mut self, build: &CheckpointBuild) -> Result<StoredCheckpoint, BuildError> {
+        self.settings.workers.threads = build.threads;
         let built = self.build_next(build);
         // Also after a failure, so that a waiting peer requests another build.
-        self.shared.set(self.latest.clone(), self.loading.is_some());
+        self.shared.set(self.latest.clone(), self.loading.is_some() && built.is_ok());
         built
     }
 
     fn build_next(&mut self, build: &CheckpointBuild) -> Result<StoredCheckpoint, BuildError> {
         assert!(self.corrupt.is_none(), "the build would lack the keys of the corrupt checkpoint");
-        // After any failure, the next build starts over.
-        let loading = self.loading.take();
+        // After a failure the next build starts over, unless `try_build` keeps the manifest.
+        let loading = self.loading.take().filter(|manifest| manifest.compacted == build.compacted);
         if self.is_replaced {
             probe("a build follows a copied checkpoint");
             return Err(BuildError::Replaced);
@@ -379,7 +380,8 @@ impl Checkpoints {
             Err(error) if error.is_full() => {
                 self.copied.discard();
                 self.tidy_up();
-                self.try_build(build, None, 0)
+                let loading = self.loading.take();
+                self.try_build(build, loading, 0)
             }
             built => built,
         }?;
@@ -417,8 +419,13 @@ impl Checkpoints {
         assert_eq!(manifest.position(), build.at, "a step continues the same build");
         let number = manifest.number;
         let loaded = self.load_step(&manifest, previous).map_err(read_back_error);
-        let found = loaded.and_then(|checkpoint| self.end_step(manifest, checkpoint));
-        found.inspect_err(|_| self.discard_or_warn(number))
+        let found = loaded.and_then(|checkpoint| self.end_step(&manifest, checkpoint));
+        let found = found.inspect_err(|_| self.discard_or_warn(number));
+        // Only the manifest has found no room. Starting over could need room for the whole index.
+        if found.as_ref().map_or_else(BuildError::is_full, |it| it.checkpoint.is_partial()) {
+            self.loading = Some(manifest);
+        }
+        found
     }
 
     /// The disk space that new checkpoint files may take.
@@ -478,25 +485,28 @@ impl Checkpoints {
         let manifest = build.manifest(number, cluster, member, contents);
         // Everything that can fail comes before the manifest is published.
         let checkpoint = self.read_back(&manifest, previous).map_err(read_back_error)?;
-        self.end_step(manifest, checkpoint)
+        let found = self.end_step(&manifest, checkpoint)?;
+        self.loading = found.checkpoint.is_partial().then_some(manifest);
+        Ok(found)
     }
 
-    /// Publishes `manifest` if `checkpoint` is complete, and otherwise keeps it for the next step.
+    /// Publishes `manifest` if `checkpoint` is complete.
     fn end_step(
-        &mut self,
-        manifest: Manifest,
+        &self,
+        manifest: &Manifest,
         checkpoint: Checkpoint,
     ) -> Result<StoredCheckpoint, BuildError> {
         let checkpoint = Arc::new(checkpoint);
         if checkpoint.is_partial() {
             probe("a checkpoint is loaded in steps");
-            self.loading = Some(manifest);
             let published = self.latest.as_ref().expect("it has blocks of an earlier checkpoint");
             // Cleanup keeps only the files of the latest checkpoint.
             let has = |file| checkpoint.files().contains_key(file);
             assert!(published.checkpoint.files().keys().all(has), "it has all published files");
             return Ok(StoredCheckpoint { manifest: Arc::clone(&published.manifest), checkpoint });
         }
+        // Loading has dropped the segments that are empty by now.
+        let manifest = Manifest { contents: checkpoint.contents().clone(), ..manifest.clone() };
         self.publish(&manifest)?;
         Ok(StoredCheckpoint { manifest: Arc::new(manifest), checkpoint })
     }
@@ -510,8 +520,8 @@ impl Checkpoints {
     ) -> Result<Checkpoint, ReadError> {
         let checkpoint = self.load_step(manifest, previous)?;
         let mut pace = self.pace();
-        let new: Vec<_> =
-            manifest.contents.segments.iter().filter(|row| row.file == manifest.number).collect();
+        let segments = checkpoint.contents().segments.iter();
+        let new: Vec<_> = segments.filter(|row| row.file == manifest.number).collect();
         for (done, row) in new.iter().enumerate() {
             Part::segment(row)
                 .check(&checkpoint, &mut || pace.pause((75 + 25 * done / new.len()) as u8))?;

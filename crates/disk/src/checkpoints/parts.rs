@@ -51,7 +51,7 @@ impl Part {
 
     /// The blocks and then the segments, as in a backup.
     pub fn all(contents: &Contents) -> impl DoubleEndedIterator<Item = Part> {
-        contents.blocks.iter().map(Part::block).chain(contents.segments.iter().map(Part::segment))
+        contents.all_blocks().map(Part::block).chain(contents.segments.iter().map(Part::segment))
     }
 
     pub fn len_bytes(&self) -> u64 {
@@ -116,7 +116,8 @@ impl PartStream {
     /// The blocks of `checkpoint`, and its segments for which `is_wanted` is true.
     pub fn new(checkpoint: Arc<Checkpoint>, is_wanted: impl Fn(&SegmentRef) -> bool) -> PartStream {
         let segments = checkpoint.contents().segments.iter().filter(|row| is_wanted(row));
-        let parts = checkpoint.blocks().iter().map(Part::block).chain(segments.map(Part::segment));
+        let parts =
+            checkpoint.contents().all_blocks().map(Part::block).chain(segments.map(Part::segment));
         PartStream {
             files: checkpoint.files().clone(),
             checkpoint: Arc::downgrade(&checkpoint),

@@ -68,6 +68,11 @@ pub fn pace_reads_of_this_thread() {
     PACES_READS.set(true);
 }
 
+/// Whether [`pace_reads_of_this_thread`] was called.
+pub fn paces_reads_of_this_thread() -> bool {
+    PACES_READS.get()
+}
+
 /// Blocks until a file on the data directory's disk may have this operation.
 pub(crate) fn wait_for(operation: Operation) {
     let Some(disks) = DISKS.get() else { return };

@@ -8,7 +8,7 @@
 //! offset  size  field, little-endian
 //!      0     8  magic       "coredman"
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
-//!     12     4  version     5, or 4 if there is no `term`
+//!     12     4  version     5, or 4 if there are no `term` and `deltas`
 //!     16     8  bytes       size of the whole manifest
 //!     24     8  number      increases with each checkpoint
 //!     32     8  cluster     the cluster ID
@@ -22,6 +22,16 @@
 //!      .     8  others      the number of control records up to the checkpoint's position
 //!      .     …  segments    count (4), then the segment entries
 //!      .     8  term        the entries up to the cuts were committed in this term or earlier
+//!      .     …  deltas      count (4), then the delta entries, oldest first
+//! ```
+//!
+//! A [delta](Delta) entry:
+//!
+//! ```text
+//!  size  field
+//!     8  the revision of the compaction that applies after its changes
+//!     8  the size of the index in memory afterwards, in bytes
+//!     …  count (4), then its block entries, in key order
 //! ```
 //!
 //! A block entry:
@@ -51,7 +61,7 @@
 
 use bytes::{BufMut, Bytes};
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, LongKey, SegmentId, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, Delta, LongKey, SegmentId, SegmentRef};
 use cored_store::redo::{Control, Reader, Record, RecordRef};
 use cored_store::types::{Position, Revision};
 
@@ -65,12 +75,13 @@ const COVERED_FROM: usize = 12;
 /// The offset of the field `bytes`.
 const BYTES_AT: usize = 16;
 const HEAD_BYTES: usize = 24;
-/// The smallest encoded sizes of a block entry and a segment entry.
+/// The smallest encoded sizes of the entries of a block, a delta and a segment.
 const BLOCK_BYTES: usize = 84;
+const DELTA_BYTES: usize = 20;
 const SEGMENT_BYTES: usize = 36;
 /// Takes the place of a first key's length if a [`LongKey`] follows.
 const LONG_KEY: u32 = u32::MAX;
-/// The first version with the field `term`.
+/// The first version with the fields `term` and `deltas`.
 const VERSION_WITH_TERM: u8 = 5;
 
 /// Everything in a checkpoint except the keys and values.
@@ -126,7 +137,7 @@ impl Manifest {
     /// The latest format this release supports.
     pub const VERSION: u32 = Release::OWN.latest(MANIFESTS) as u32;
 
-    /// Whether a manifest may have a `term` if `release` is the cluster version.
+    /// Whether a manifest may have a `term`, and with it deltas, if `release` is the cluster version.
     pub fn allows_term(release: Release) -> bool {
         release.knows(MANIFESTS, VERSION_WITH_TERM)
     }
@@ -150,7 +161,7 @@ impl Manifest {
     pub fn encode(&self) -> Vec<u8> {
         // Reserve a generous estimate, because growing the buffer would copy the control state,
         // which is large with many leases.
-        let entries = self.cuts.len() + self.contents.blocks.len() + self.contents.segments.len();
+        let entries = self.cuts.len() + self.contents.parts().count();
         let mut out =
             Vec::with_capacity(HEAD_BYTES + 256 + self.control.len() + entries * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);
@@ -169,10 +180,7 @@ impl Manifest {
             out.put_u64_le(cut.term);
         }
         put_string(&mut out, &self.control);
-        out.put_u32_le(count(self.contents.blocks.len()));
-        for block in &self.contents.blocks {
-            put_block(&mut out, block);
-        }
+        put_blocks(&mut out, &self.contents.blocks);
         out.put_u64_le(self.others);
         out.put_u32_le(count(self.contents.segments.len()));
         for segment in &self.contents.segments {
@@ -180,6 +188,14 @@ impl Manifest {
         }
         if let Some(term) = self.term {
             out.put_u64_le(term);
+            out.put_u32_le(count(self.contents.deltas.len()));
+            for delta in &self.contents.deltas {
+                out.put_i64_le(delta.compacted.0);
+                out.put_u64_le(delta.index_bytes);
+                put_blocks(&mut out, &delta.blocks);
+            }
+        } else {
+            assert!(self.contents.deltas.is_empty(), "this version cannot hold deltas");
         }
         let bytes = out.len() as u64;
         out[BYTES_AT..BYTES_AT + 8].copy_from_slice(&bytes.to_le_bytes());
@@ -225,7 +241,7 @@ impl Manifest {
             control: Bytes::copy_from_slice(reader.string()?),
             contents: Contents {
                 blocks: reader.many(BLOCK_BYTES, read_block)?,
-                segments: Vec::new(),
+                ..Contents::default()
             },
             others: reader.u64()?,
             term: None,
@@ -233,6 +249,7 @@ impl Manifest {
         manifest.contents.segments = reader.many(SEGMENT_BYTES, read_segment)?;
         if version >= VERSION_WITH_TERM.into() {
             manifest.term = Some(reader.u64()?);
+            manifest.contents.deltas = reader.many(DELTA_BYTES, read_delta)?;
         }
         reader.end()?;
         Ok(manifest)
@@ -274,6 +291,21 @@ fn read_segment(reader: &mut coding::Reader<'_>) -> Result<SegmentRef, DecodeErr
 
 fn count(len: usize) -> u32 {
     u32::try_from(len).expect("lane and block counts fit in a u32")
+}
+
+fn read_delta(reader: &mut coding::Reader<'_>) -> Result<Delta, DecodeError> {
+    Ok(Delta {
+        compacted: Revision(reader.i64()?),
+        index_bytes: reader.u64()?,
+        blocks: reader.many(BLOCK_BYTES, read_block)?,
+    })
+}
+
+fn put_blocks(out: &mut Vec<u8>, blocks: &[BlockRef]) {
+    out.put_u32_le(count(blocks.len()));
+    for block in blocks {
+        put_block(out, block);
+    }
 }
 
 fn put_block(out: &mut Vec<u8>, block: &BlockRef) {

@@ -10,7 +10,7 @@
 //!     24     8  bytes     size of the whole stream, without the SHA-256 that the API appends
 //!     32  4064  zero
 //!   4096     …  the manifest, in which every block and segment has file 0, meaning this stream
-//!      .     …  the blocks, each at the offset given in the manifest
+//!      .     …  the blocks and then those of the deltas, each at the offset given in the manifest
 //!      .     …  the segments, each at the offset given in the manifest
 //! ```
 //!
@@ -49,7 +49,7 @@ impl Snapshot {
         // Offsets have a fixed size, so the length of the manifest does not depend on them.
         let manifest_bytes = manifest.encode().len() as u64;
         let mut at = (HEAD_BYTES as u64 + manifest_bytes).next_multiple_of(ALIGN_BYTES);
-        for block in &mut manifest.contents.blocks {
+        for block in manifest.contents.all_blocks_mut() {
             block.file = 0;
             block.offset = at;
             at = (at + u64::from(block.len)).next_multiple_of(ALIGN_BYTES);

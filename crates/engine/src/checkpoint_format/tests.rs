@@ -1,5 +1,5 @@
 use cored_store::format_version::Release;
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, SegmentId, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, Delta, SegmentId, SegmentRef};
 use cored_store::types::Revision;
 
 use super::{Manifest, ManifestError, Snapshot};
@@ -35,6 +35,11 @@ fn manifest() -> Manifest {
         control: "records".into(),
         contents: Contents {
             blocks: vec![block(b""), block(b"m")],
+            deltas: vec![Delta {
+                blocks: vec![block(b"d")],
+                compacted: Revision(5),
+                index_bytes: 9,
+            }],
             segments: vec![SegmentRef {
                 number: 4,
                 id: SegmentId::decode(77),
@@ -60,7 +65,8 @@ fn a_manifest_round_trips() {
 #[test]
 fn the_previous_release_reads_only_a_manifest_without_a_term() {
     let decode = |manifest: &Manifest| Release::OLDEST.run(|| Manifest::decode(&manifest.encode()));
-    let older = Manifest { term: None, ..manifest() };
+    let mut older = Manifest { term: None, ..manifest() };
+    older.contents.deltas.clear();
     assert_eq!(decode(&older).as_ref(), Ok(&older));
     assert_eq!(decode(&manifest()), Err(ManifestError::Newer { found: 5 }));
     assert!(Manifest::allows_term(Release::OWN) && !Manifest::allows_term(Release::OLDEST));
@@ -105,10 +111,9 @@ fn a_backup_header_locates_its_blocks() {
     assert_eq!((first.file, first.offset), (0, head.len() as u64));
     assert_eq!(second.offset, (first.offset + 70_000).next_multiple_of(4096));
     let segment = snapshot.manifest.contents.segments[0];
-    assert_eq!(
-        (segment.file, segment.offset),
-        (0, (second.offset + 70_000).next_multiple_of(4096))
-    );
+    let third = &snapshot.manifest.contents.deltas[0].blocks[0];
+    assert_eq!((third.file, third.offset), (0, (second.offset + 70_000).next_multiple_of(4096)));
+    assert_eq!((segment.file, segment.offset), (0, (third.offset + 70_000).next_multiple_of(4096)));
     assert_eq!(snapshot.bytes, segment.offset + 8192);
 
     let end = head.iter().rposition(|byte| *byte != 0).expect("not all zero") + 1;

@@ -46,6 +46,7 @@ struct State {
     /// The number of syncs that succeed before the power fails.
     syncs_left: Option<u64>,
     calls: u64,
+    written_bytes: u64,
 }
 
 /// Atomically removes one name and adds another, in the same directory.
@@ -85,12 +86,19 @@ impl MemoryFileSystem {
             planned: None,
             syncs_left: None,
             calls: 0,
+            written_bytes: 0,
         })))
     }
 
     /// The number of calls so far.
     pub(super) fn calls(&self) -> u64 {
         self.state().calls
+    }
+
+    /// The size of all writes so far.
+    #[cfg(test)]
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.state().written_bytes
     }
 
     /// Schedules a fault after `calls` more calls.
@@ -356,6 +364,7 @@ impl File for MemoryFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.fs.state().written_bytes += bytes.len() as u64;
         let change = Change::Write { offset: offset as usize, bytes: bytes.to_vec() };
         self.call(|inode| inode.change(change))
     }

@@ -299,10 +299,9 @@ impl Member {
         in_use.extend(self.checkpoints.checkpoint());
         in_use.dedup_by(|a, b| Arc::ptr_eq(a, b));
         for checkpoint in in_use {
-            let contents = checkpoint.contents();
-            let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
-            let segments = contents.segments.iter().map(|row| (row.file_id(), row.part()));
-            for (file, part) in blocks.chain(segments) {
+            let written = checkpoint.blocks().iter().filter(|row| row.is_written());
+            let blocks = written.map(|row| (row.file_id(), row.part()));
+            for (file, part) in blocks.chain(checkpoint.contents().parts()) {
                 let len_bytes = self.directory.fs.peek_len_bytes(&self.checkpoints.file(file));
                 assert!(
                     len_bytes >= Some(part.end),
@@ -320,9 +319,7 @@ impl Member {
         let Some(contents) = self.checkpoints.latest().map(|found| &found.manifest.contents) else {
             return false;
         };
-        let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
-        let parts: Vec<_> =
-            blocks.chain(contents.segments.iter().map(|row| (row.file_id(), row.part()))).collect();
+        let parts: Vec<_> = contents.parts().collect();
         let Some((file, part)) = parts.get(random.index(parts.len().max(1))) else { return false };
         let offset = part.start + random.below(part.end - part.start);
         let path = self.checkpoints.file(*file);

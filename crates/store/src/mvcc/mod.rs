@@ -54,6 +54,7 @@ mod thin_bytes;
 mod value;
 mod value_reads;
 mod version;
+mod workers;
 
 pub use cache::ValueCache;
 pub use encode::Excerpt;
@@ -66,6 +67,7 @@ pub use stored_value::StoredValue;
 pub use value::{Place, Value};
 pub use value_reads::{HeldValues, MissingValues, READ_BYTES_MAX, ValueRead};
 pub use version::{VersionId, VersionRef};
+pub use workers::{ThreadPool, Workers};
 
 use std::cell::Cell;
 use std::fmt;

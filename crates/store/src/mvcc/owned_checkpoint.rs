@@ -231,7 +231,7 @@ impl OwnedCheckpoint {
             let blocks = checkpoint.complete_blocks();
             for block in &blocks[starting_in(blocks, range)] {
                 sizes.logical_bytes += block.bytes;
-                sizes.bytes_in_use += block.bytes - garbage_bytes(block, collected);
+                sizes.bytes_in_use += block.bytes - block.garbage_share(block.bytes, collected);
             }
         }
         self.sizes = sizes;
@@ -242,23 +242,6 @@ impl OwnedCheckpoint {
 fn starting_in(blocks: &[BlockRef], range: &KeyRange) -> std::ops::Range<usize> {
     let before = |key: &[u8]| blocks.partition_point(|block| &block.first_key[..] < key);
     before(&range.start)..range.end.as_deref().map_or(blocks.len(), before)
-}
-
-/// Estimates how many key and value bytes of a block are garbage after a compaction at `compacted`.
-///
-/// A compaction above all of the block's revisions leaves one version per live key, and the rest is
-/// garbage. For an earlier compaction, the garbage is assumed to grow linearly from
-/// `garbage_from`, the first revision at which the block has any, to the block's latest revision.
-/// All versions are assumed to have the same size.
-fn garbage_bytes(block: &BlockRef, compacted: Revision) -> u64 {
-    if block.garbage_from > compacted || block.versions == 0 {
-        return 0;
-    }
-    let garbage = block.bytes / u64::from(block.versions) * u64::from(block.versions - block.live);
-    let span = |from: Revision, to: Revision| (to.0.saturating_sub(from.0)).max(1) as u128;
-    let whole = span(block.garbage_from, block.latest.next());
-    let passed = span(block.garbage_from, compacted.next()).min(whole);
-    (u128::from(garbage) * passed / whole) as u64
 }
 
 /// A cursor over the owned keys in a range.

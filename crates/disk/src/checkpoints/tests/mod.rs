@@ -202,6 +202,23 @@ pub(super) fn write(
     value: u8,
 ) -> Result<StoredCheckpoint, BuildError> {
     let build = changes(checkpoints, keys, value, true);
+    finish(checkpoints, build)
+}
+
+/// Like [`write`], but in the previous release's format, which has no deltas.
+fn rewrite(
+    checkpoints: &mut Checkpoints,
+    keys: impl IntoIterator<Item = usize>,
+    value: u8,
+) -> Result<StoredCheckpoint, BuildError> {
+    let build = CheckpointBuild { term: None, ..changes(checkpoints, keys, value, true) };
+    finish(checkpoints, build)
+}
+
+fn finish(
+    checkpoints: &mut Checkpoints,
+    build: CheckpointBuild,
+) -> Result<StoredCheckpoint, BuildError> {
     let found = checkpoints.build(&build);
     drop(build);
     checkpoints.tidy_up();
@@ -350,7 +367,7 @@ fn leftovers_of_an_interrupted_build_are_removed_at_startup() {
 fn unchanged_blocks_are_referenced_instead_of_copied() {
     let (disk, mut checkpoints) = TestDirectory::with(10_000);
     let first = latest(&checkpoints).manifest.clone();
-    let found = write(&mut checkpoints, [5_000], 2).expect("a checkpoint");
+    let found = rewrite(&mut checkpoints, [5_000], 2).expect("a checkpoint");
     let reused = found
         .manifest
         .contents
@@ -376,11 +393,28 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
     // All keys have changed, so no block of the first file is needed any more.
     let mut checkpoints = again;
     let reader = Arc::clone(&latest(&checkpoints).checkpoint);
-    write(&mut checkpoints, 0..10_000, 3).expect("a checkpoint");
+    rewrite(&mut checkpoints, 0..10_000, 3).expect("a checkpoint");
     Part::block(&first.contents.blocks[5]).check(&reader, &mut || ()).expect("it is not truncated");
     drop(reader);
     checkpoints.tidy_up();
     assert_eq!(disk.names(), ["000000000003.blocks", "000000000003.manifest"]);
+}
+
+#[test]
+fn a_backup_has_the_deltas_of_its_checkpoint() {
+    let (_disk, mut checkpoints) = TestDirectory::with(3_000);
+    write(&mut checkpoints, [0, 1_500], 2).expect("a checkpoint");
+    let found = write(&mut checkpoints, [1_500, 3_000], 3).expect("a checkpoint");
+    assert_eq!(found.manifest.contents.deltas.len(), 2);
+    let mut file = cored_engine::checkpoint_format::Snapshot::of(&found.manifest).head();
+    let mut parts = PartStream::new(Arc::clone(&found.checkpoint), |_| true);
+    while let Some(chunk) = parts.next_chunk().expect("intact") {
+        file.extend(chunk);
+    }
+    let backup = crate::backup::native::Snapshot::open(file.into()).expect("a valid backup");
+    backup.check().expect("intact");
+    let value = |number| Some(backup.checkpoint().latest(key(number).as_bytes())?.value.bytes()[0]);
+    assert_eq!([0, 1, 1_500, 3_000].map(value), [2, 1, 3, 3].map(Some));
 }
 
 #[test]
@@ -430,10 +464,10 @@ fn builds_succeed_even_if_leftovers_cannot_be_removed() {
     let (disk, mut checkpoints) = TestDirectory::with(3_000);
     let stays = disk.file("000000000000.manifest.new");
     fs::create_dir(&stays).expect("a directory where a file should be");
-    write(&mut checkpoints, 0..3_000, 2).expect("it is durable");
-    write(&mut checkpoints, [1], 3).expect("and built upon");
+    rewrite(&mut checkpoints, 0..3_000, 2).expect("it is durable");
+    rewrite(&mut checkpoints, [1], 3).expect("and built upon");
     fs::remove_dir(&stays).expect("empty");
-    let found = write(&mut checkpoints, 0..3_000, 4).expect("a checkpoint");
+    let found = rewrite(&mut checkpoints, 0..3_000, 4).expect("a checkpoint");
     assert_eq!(disk.names(), ["000000000004.blocks", "000000000004.manifest"]);
     assert_eq!(latest(&disk.open()).manifest, found.manifest);
 }
@@ -441,9 +475,9 @@ fn builds_succeed_even_if_leftovers_cannot_be_removed() {
 #[test]
 fn a_mostly_dead_block_file_is_replaced() {
     let (disk, mut checkpoints) = TestDirectory::with(5_000);
-    write(&mut checkpoints, 0..3_500, 2).expect("a checkpoint");
+    rewrite(&mut checkpoints, 0..3_500, 2).expect("a checkpoint");
     assert!(disk.file(BLOCKS_1).exists());
-    write(&mut checkpoints, [1], 3).expect("a checkpoint");
+    rewrite(&mut checkpoints, [1], 3).expect("a checkpoint");
     assert!(!disk.file(BLOCKS_1).exists());
     let again = disk.open();
     assert_eq!([1, 2, 4_999].map(|number| value(latest(&again), number)), [3, 2, 1].map(Some));
@@ -454,7 +488,7 @@ fn the_number_of_block_files_is_bounded() {
     let (disk, mut checkpoints) = TestDirectory::with(60_000);
     // Each checkpoint writes one or two blocks that no later one changes.
     for round in 0..FILES_MAX + 8 {
-        write(&mut checkpoints, [round * 1_400], 2).expect("a checkpoint");
+        rewrite(&mut checkpoints, [round * 1_400], 2).expect("a checkpoint");
         let files = disk.names().iter().filter(|name| name.ends_with(BLOCKS)).count();
         assert!(files <= FILES_MAX + 1, "{files} files after {round} changes");
     }

@@ -118,15 +118,28 @@ fn a_kill_at_any_step_leaves_the_old_or_the_new_checkpoint() {
     assert!(found[1] > 6 && found[2] > 0, "old and new were found {found:?} times");
 }
 
-/// Builds a checkpoint that changes every block, with a step for each, as the engine would.
 #[test]
 fn a_build_in_steps_frees_the_old_blocks_and_survives_a_failure_at_any_point() {
+    build_in_steps(None);
+}
+
+/// Starting over would write all blocks, for which a full disk may have no room.
+#[test]
+fn a_delta_is_merged_in_steps_and_stays_a_delta_if_the_disk_is_full_at_any_point() {
+    build_in_steps(Some(1));
+}
+
+/// Builds a checkpoint that changes blocks all over the index, in the smallest steps, as the engine
+/// would. With a `term`, its format has deltas.
+fn build_in_steps(term: Option<u64>) {
     for failing in 0.. {
         let mut disk = TestDirectory::new();
         disk.settings.step_bytes = 1;
+        disk.settings.block_bytes = 32 << 10;
         let (disk, mut checkpoints) = disk.fill(KEYS);
         let shared = checkpoints.shared();
-        let mut build = changes(&checkpoints, [0, KEYS / 2, KEYS - 1, KEYS], 2, true);
+        let keys = (0..KEYS).step_by(KEYS / 4).chain([KEYS - 1, KEYS]);
+        let mut build = CheckpointBuild { term, ..changes(&checkpoints, keys, 2, true) };
         let mut partial = 0;
         steps::plan(Some((failing, Fault::Full)));
         let found = loop {
@@ -144,6 +157,7 @@ fn a_build_in_steps_frees_the_old_blocks_and_survives_a_failure_at_any_point() {
         steps::plan(None);
         checkpoints.tidy_up();
         assert!(partial >= 2, "{partial}");
+        assert_eq!(found.manifest.contents.deltas.len(), usize::from(term.is_some()));
         assert_eq!(assert_intact(&disk), found.manifest.number);
         assert_eq!(value(&shared.wait().expect("complete"), KEYS / 2), Some(2));
         scrub(&checkpoints).expect("intact");

@@ -263,7 +263,7 @@ impl Checkpoints {
         let mut manifest = Manifest { number, member: self.identity.member, ..manifest };
         self.make_room(&manifest, request)?;
         let mut file = Download::create(self, &path)?;
-        for row in &mut manifest.contents.blocks {
+        for row in manifest.contents.all_blocks_mut() {
             row.offset = file.receive(from, row.len, row.crc)?;
             row.file = number;
         }

@@ -89,7 +89,7 @@ impl Request {
     /// The size of the blocks and segments in a response with `contents`.
     pub(super) fn response_bytes(&self, contents: &Contents) -> u64 {
         let segments = contents.segments.iter().filter(|row| !self.omits(row));
-        let lengths = contents.blocks.iter().map(|row| row.len).chain(segments.map(|row| row.len));
+        let lengths = contents.all_blocks().map(|row| row.len).chain(segments.map(|row| row.len));
         lengths.map(|len| u64::from(len).next_multiple_of(ALIGN_BYTES)).sum()
     }
 

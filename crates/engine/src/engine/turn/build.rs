@@ -75,7 +75,8 @@ impl CheckpointBuild {
         let layers: Vec<&Layer> = self.layers.iter().map(Arc::as_ref).collect();
         let build = Build::new(self.checkpoint.as_deref(), &layers, self.compacted, settings);
         let cleaning = Cleaning { space_bytes, defragments_through: self.defragments_through };
-        Build { cleaning, ..build }.run(sink)
+        // The version of the manifest that has the term has deltas too.
+        Build { cleaning, allows_deltas: self.term.is_some(), ..build }.run(sink)
     }
 
     pub fn manifest(&self, number: u64, cluster: u64, member: u64, contents: Contents) -> Manifest {

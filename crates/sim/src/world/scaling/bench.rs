@@ -36,11 +36,16 @@ pub(super) struct Bench {
 impl Bench {
     /// Starts a cluster, and waits until it serves.
     pub(super) fn start(members: usize, cores: u16, limits: Limits) -> Bench {
+        Bench::start_with(members, Sizes::like_server(cores, limits))
+    }
+
+    pub(super) fn start_with(members: usize, sizes: Sizes) -> Bench {
+        let cores = sizes.cores_max;
         let overrides = vec![("lanes", cores.max(LANES_MIN).into()), ("drift_ppm", 0)].leak();
         let plan = Plan { crashes: false, disk_faults: false, overrides, ..Plan::load(members) };
         let mut world = World::new(0, plan);
         for member in 0..members {
-            world.members[member].sizes = Sizes::like_server(cores, limits);
+            world.members[member].sizes = sizes;
             world.start(member);
         }
         let mut bench =

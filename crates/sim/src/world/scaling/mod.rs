@@ -4,6 +4,8 @@
 //! turn, and messages between members arrive. Cores thus run in parallel and equally fast, as on a
 //! machine with enough CPUs. Only the balancer moves ranges.
 
+#[cfg(test)]
+mod amplification;
 mod bench;
 #[cfg(test)]
 mod layers;

@@ -2,15 +2,18 @@
 //! of etcd. Unlike other builds, it writes the values in key order, because sorting them by revision
 //! would take memory for every value.
 
-use super::super::checkpoint::{Contents, ValueSettings};
+use super::super::checkpoint::{BlockRef, Builder, Contents, ValueSettings, is_garbage, with_next};
 use super::super::value::Value;
 use super::super::version::VersionRef;
 use super::segments::SegmentWriter;
-use super::{Builder, Sink, is_garbage, with_next};
+use super::{Sink, write_blocks};
 use crate::types::Revision;
 
 pub struct BulkBuild<'s, S> {
-    blocks: Builder<'s, S>,
+    sink: &'s mut S,
+    builder: Builder,
+    /// The blocks that have been written.
+    rows: Vec<BlockRef>,
     segments: SegmentWriter,
     compacted: Revision,
     settings: ValueSettings,
@@ -20,7 +23,9 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
     /// Starts a build that omits the versions that a compaction at `compacted` removes.
     pub fn new(sink: &'s mut S, compacted: Revision, settings: &ValueSettings) -> BulkBuild<'s, S> {
         BulkBuild {
-            blocks: Builder::new(sink, settings.block_bytes),
+            sink,
+            builder: Builder::new(settings.block_bytes),
+            rows: Vec::new(),
             segments: SegmentWriter::new(settings, None),
             compacted,
             settings: settings.clone(),
@@ -42,22 +47,28 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
         key: &[u8],
         versions: impl Iterator<Item = VersionRef<'a>>,
     ) -> Result<(), S::Error> {
-        for (mut version, next) in with_next(versions, None) {
-            if is_garbage(&version, next, self.compacted) {
-                continue;
-            }
+        let mut failure = Ok(());
+        let kept = with_next(versions, None)
+            .filter(|(version, next)| !is_garbage(version, *next, self.compacted));
+        let stored = kept.map_while(|(mut version, next)| {
             let value = version.value.bytes();
             if self.settings.is_stored(value.len(), next.is_some()) {
-                let place = self.segments.append(self.blocks.sink, version.id(), value)?;
-                version.value = Value::Stored(place.encode());
+                let place = self.segments.append(self.sink, version.id(), value);
+                version.value = Value::Stored(place.map_err(|it| failure = Err(it)).ok()?.encode());
             }
-            self.blocks.push(key, &version)?;
-        }
-        self.blocks.end_key()
+            Some(version)
+        });
+        self.builder.add(key, stored.fuse(), None);
+        failure?;
+        let blocks = self.builder.take_blocks();
+        self.rows.extend(write_blocks(self.sink, blocks.as_slice(), &self.settings.workers)?);
+        Ok(())
     }
 
-    pub fn finish(self) -> Result<Contents, S::Error> {
-        let segments = self.segments.finish(self.blocks.sink)?;
-        Ok(Contents { blocks: self.blocks.finish()?, segments })
+    pub fn finish(mut self) -> Result<Contents, S::Error> {
+        let segments = self.segments.finish(self.sink)?;
+        let blocks = self.builder.finish();
+        self.rows.extend(write_blocks(self.sink, blocks.as_slice(), &self.settings.workers)?);
+        Ok(Contents { blocks: self.rows, deltas: Vec::new(), segments })
     }
 }

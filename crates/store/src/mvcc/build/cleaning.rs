@@ -173,13 +173,16 @@ impl Checkpoint {
     /// Chooses the block files that are mostly garbage or must be defragmented, and the smallest
     /// ones beyond `SMALL_FILES_MAX`.
     fn choose_block_files(&self, chosen: &mut Selection, cleaning: Cleaning) {
+        let unwritten = self.blocks().iter().filter(|row| !row.is_written());
+        let unwritten_bytes: u64 = unwritten.map(|row| u64::from(row.len)).sum();
+        chosen.space_bytes = chosen.space_bytes.saturating_sub(unwritten_bytes);
         let blocks = self.block_files();
         for file in &blocks {
             if 2 * file.live_bytes < file.bytes || cleaning.defragments(file) {
                 chosen.add(file);
             }
         }
-        chosen.add_smallest(blocks.clone());
+        chosen.add_smallest(blocks.iter().copied().filter(|file| file.live_bytes > 0).collect());
         // Moving a value rewrites its block, which can be in any file. So also reserve space for
         // the blocks of the files that were not chosen.
         let staying = blocks.iter().filter(|file| !chosen.files.contains(&file.id));
@@ -221,8 +224,11 @@ impl Checkpoint {
     }
 
     fn block_files(&self) -> Vec<FileUse> {
-        let mut live: BTreeMap<FileId, u64> = BTreeMap::new();
-        for row in self.blocks() {
+        // A delta counts as garbage, and so does a block that it has changed. The next build that
+        // writes all changed blocks frees both.
+        let mut live: BTreeMap<FileId, u64> =
+            self.contents().all_blocks().map(|row| (row.file_id(), 0)).collect();
+        for row in self.blocks().iter().filter(|row| row.is_written()) {
             // Blocks are aligned to 4 KiB in their file, and the padding is not garbage.
             *live.entry(row.file_id()).or_default() += u64::from(row.len).next_multiple_of(4096);
         }

@@ -1,15 +1,21 @@
-//! Builds a checkpoint's blocks and segments, either from sorted keys (`bulk`) or from the frozen
-//! layers and the old checkpoint (`merge`). Both write blocks with the `Builder` in this file, and
-//! values with `segments`. `cleaning` chooses the old files to empty.
+//! Writes the files of a member's next checkpoint, from all shards' frozen layers and the previous
+//! checkpoint. `bulk` does that from sorted keys instead.
 //!
-//! A build chooses block boundaries, drops *garbage* (the versions that a compaction removes), and
-//! reuses unchanged blocks of the old checkpoint. Its input is immutable, so it may take
-//! arbitrarily long. The caller's `Sink` writes the files; `memory` has a sink for tests.
+//! Values are written first, because the blocks record their places:
+//!
+//! 1. The layers' values are appended to new `segments`.
+//! 2. `cleaning` chooses old files to empty, and their live values are appended.
+//! 3. The `changes` to the index are written, either as a [`Delta`] or merged into the blocks that
+//!    they change.
+//!
+//! A build drops *garbage*, the versions that a compaction removes. Its input is immutable, so it may
+//! take arbitrarily long. Its [workers](super::Workers) encode the data, and the caller's `Sink` writes
+//! it on the calling thread; `memory` has a sink for tests.
 
 mod bulk;
+mod changes;
 mod cleaning;
 mod memory;
-mod merge;
 mod segments;
 #[cfg(test)]
 mod tests;
@@ -17,24 +23,30 @@ mod tests;
 pub use bulk::BulkBuild;
 pub use cleaning::Cleaning;
 pub use memory::MemorySink;
-pub use merge::Build;
 
-use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::checkpoint::{
-    Block, BlockRef, BlockStats, LongKey, ReadError, VERSION_COST, VersionPlace, push_key,
-    push_version, split_key, tops,
+    BlockRef, BlockSlice, Blocks, Checkpoint, Contents, Delta, FileId, ReadError, ValueSettings,
+    merge,
 };
-use super::search::{common_prefix_len, hint};
-use super::value::{PLACE_BYTES, Value};
-use super::version::VersionRef;
+use super::layer::Layer;
+use super::workers::Workers;
+use crate::probe::probe;
 use crate::types::Revision;
+use changes::Changes;
+use segments::SegmentWriter;
+
+/// Each delta is a file that every manifest lists, and that startup reads. Deltas of the usual size
+/// reach that of a full index before there are this many.
+const DELTAS_MAX: usize = 64;
 
 /// Stores finished blocks and segments. Blocks may arrive while a segment is incomplete.
 pub trait Sink {
     type Error: From<ReadError>;
 
-    /// Stores the next block in key order.
+    /// Stores the next block.
     fn block(&mut self, bytes: &[u8]) -> Result<FileOffset, Self::Error>;
 
     /// A random number, for the ID of a new segment.
@@ -56,373 +68,191 @@ pub struct FileOffset {
     pub offset: u64,
 }
 
-/// Builds blocks from versions, which must arrive ordered by key and then by version ID. It buffers
-/// about three blocks' worth of versions.
-///
-/// Blocks are usually 1/2 to 5/4 of the target size. A block between two reused blocks can be
-/// smaller, and a block with a very large version can be larger. A key whose versions together
-/// exceed the target is split into *parts*, each in a block of its own. These are unrelated to the
-/// parts of a large revision (R12).
-pub(super) struct Builder<'s, S> {
-    sink: &'s mut S,
-    /// The target size of a block.
-    block_bytes: usize,
-    open: OpenBlock,
-    /// Whether the last buffered key can get more versions.
-    is_key_open: bool,
-    /// The descriptors of the blocks written or reused so far.
-    rows: Vec<BlockRef>,
-    /// The last key added or reused.
-    last_key: Option<Vec<u8>>,
-    /// The buffer in which blocks are encoded.
-    scratch: Vec<u8>,
+/// The input of a build. The layers may be in any order, and their versions must be newer than
+/// the previous checkpoint's. If `previous` is a partial checkpoint, it must come from an earlier
+/// build of the same layers.
+pub struct Build<'a> {
+    pub previous: Option<&'a Checkpoint>,
+    pub layers: &'a [&'a Layer],
+    /// The build omits the versions that a compaction at this revision removes.
+    pub compacted: Revision,
+    pub settings: &'a ValueSettings,
+    pub cleaning: Cleaning,
+    /// Whether the checkpoint's format has deltas.
+    pub allows_deltas: bool,
 }
 
-/// Buffered keys and versions that have not been written to a block yet.
-#[derive(Default)]
-struct OpenBlock {
-    keys: Vec<OpenKey>,
-    versions: Vec<VersionPlace>,
-    /// The encoded keys, each followed by its versions. `versions` holds offsets into it.
-    heap: Vec<u8>,
-    /// Encoded size of all buffered keys, in bytes.
-    size: usize,
-}
-
-struct OpenKey {
-    /// The index of the key's first version in [`OpenBlock::versions`].
-    first: usize,
-    /// Encoded size of the key and its versions, in bytes.
-    size: usize,
-    /// Whether the key's last buffered version is not a tombstone.
-    is_live: bool,
-    stats: BlockStats,
-}
-
-/// Whether a block's only key has older versions in the previous block (`continues`), and newer
-/// ones in the next (`has_next_part`).
-#[derive(Clone, Copy, Default)]
-struct Continuation {
-    continues: bool,
-    has_next_part: bool,
-}
-
-impl<'s, S: Sink> Builder<'s, S> {
-    pub(super) fn new(sink: &'s mut S, block_bytes: usize) -> Builder<'s, S> {
-        Builder {
-            sink,
-            block_bytes,
-            open: OpenBlock::default(),
-            is_key_open: false,
-            rows: Vec::new(),
-            last_key: None,
-            scratch: Vec::new(),
-        }
+impl<'a> Build<'a> {
+    /// A build with ordinary cleaning, and without deltas.
+    pub fn new(
+        previous: Option<&'a Checkpoint>,
+        layers: &'a [&'a Layer],
+        compacted: Revision,
+        settings: &'a ValueSettings,
+    ) -> Build<'a> {
+        let cleaning = Cleaning::ORDINARY;
+        Build { previous, layers, compacted, settings, cleaning, allows_deltas: false }
     }
 
-    /// Adds the next version of `key`. Call [`Builder::end_key`] after the key's last version.
+    /// Writes the new segments and blocks, and returns the new checkpoint's contents. They still list
+    /// the segments that have become empty, until they are loaded.
     ///
-    /// # Panics
-    /// If keys or versions are not ascending.
-    pub fn push(&mut self, key: &[u8], version: &VersionRef<'_>) -> Result<(), S::Error> {
-        if self.is_key_open {
-            let before = self.open.versions.last().expect("a key has a version");
-            let before = (Revision(before.modified), before.sub);
-            assert!(before < version.id(), "a key's versions must be ascending");
-            // Each part stores the key again, so a very long key could fill the target size and
-            // leave no room for versions. A part may therefore grow to twice the key's length.
-            let part_bytes = self.block_bytes.max(2 * key.len());
-            if self.open.last_key().size + bytes_at_most(version) > part_bytes {
-                self.end_part(version.modified)?;
-            }
+    /// # Errors
+    /// If the sink fails, or if an I/O error prevents reading a value that must move. Everything
+    /// that the sink has stored so far is then unusable.
+    pub fn run<S: Sink>(&self, sink: &mut S) -> Result<Contents, S::Error> {
+        let mut writer = SegmentWriter::new(self.settings, self.previous);
+        let mut changes = Changes::new(self.previous, self.layers, self.compacted, self.settings);
+        let added = changes.write_values(sink, &mut writer, self.has_ample_space())?;
+        let mut emptied = BTreeSet::new();
+        let mut contents = Contents::default();
+        if let Some(previous) = self.previous {
+            emptied = previous.files_to_empty(added, self.cleaning);
+            let segments = emptied.iter().filter_map(|file| file.segment).collect();
+            changes.add_moved(writer.move_values(sink, previous, &segments, self.compacted)?);
+            contents.clone_from(previous.contents());
         }
-        if !self.is_key_open {
-            self.advance_to_key(key);
-            self.open.begin_key();
-            self.is_key_open = true;
+        contents.segments.extend(writer.finish(sink)?);
+        contents.segments.sort_by_key(|segment| segment.number);
+        if self.writes_delta(&changes) {
+            probe("a checkpoint writes a delta");
+            contents.deltas.push(self.write_delta(sink, &changes)?);
+        } else {
+            contents.blocks = self.write_changed_blocks(sink, &changes, &emptied)?;
+            contents.deltas.clear();
         }
-        self.open.push(key, version);
-        Ok(())
+        Ok(contents)
     }
 
-    /// Completes the current key, if it got any versions.
-    pub fn end_key(&mut self) -> Result<(), S::Error> {
-        if !self.is_key_open {
-            return Ok(());
-        }
-        self.is_key_open = false;
-        if self.has_next_part() {
-            // The key began in earlier blocks, so its last part also gets a block of its own.
-            return self.emit(1, Continuation { continues: true, has_next_part: false });
-        }
-        while self.open.size >= 2 * self.block_bytes {
-            let count = self.open.keys_for_block(self.block_bytes, self.block_bytes / 4);
-            self.emit(count, Continuation::default())?;
-        }
-        Ok(())
+    /// Whether the disk space that the build may use is at least twice the size of the old blocks
+    /// and the layers together. Only then does the build trade space for something else. It moves
+    /// small superseded values to segments, which saves memory, and it lets deltas accumulate, which
+    /// saves writes.
+    fn has_ample_space(&self) -> bool {
+        let layer_bytes: usize = self.layers.iter().map(|layer| layer.bytes()).sum();
+        let block_bytes = self.previous.map_or(0, Checkpoint::block_bytes);
+        self.cleaning.space_bytes / 2 >= block_bytes + layer_bytes as u64
     }
 
-    /// Writes the buffered versions of the current key as a part, if there are any. The key's next
-    /// version has the revision `next`.
-    pub fn end_part(&mut self, next: Revision) -> Result<(), S::Error> {
-        if !self.is_key_open {
-            return Ok(());
-        }
-        self.flush()?;
-        self.is_key_open = false;
-        let stats = &mut self.open.last_key().stats;
-        stats.supersede(next);
-        *stats = stats.part();
-        self.emit(1, Continuation { continues: self.has_next_part(), has_next_part: true })
-    }
-
-    /// Flushes the buffered keys, then adds a block of an older checkpoint by reference.
+    /// Whether to write only the changes, instead of every block that differs from the one on disk.
     ///
-    /// # Panics
-    /// If the current key is incomplete, or the block's first key is out of order. It must equal
-    /// the last key if that key awaits its next part, and be greater otherwise.
-    pub fn reuse(&mut self, block: BlockRef) -> Result<(), S::Error> {
-        assert!(!self.is_key_open, "the last key is incomplete");
-        self.flush()?;
-        self.advance_to_key(&block.first_key);
-        // A long first key (see `LongKey`) is a slice of the old block, and would keep that block
-        // in memory. Drop it here; it is set again when the new checkpoint is loaded.
-        let first_key = if block.long_key.is_some() { Bytes::new() } else { block.first_key };
-        self.rows.push(BlockRef { first_key, ..block });
-        Ok(())
-    }
-
-    /// Writes the buffered keys if they fill half a block. Called where a block of the old
-    /// checkpoint ends, so that the new checkpoint tends to have a block boundary at the same key.
-    /// The new checkpoint is loaded in [steps](super::checkpoint::CheckpointLoader::step), and a
-    /// step can end only at such a common boundary.
-    pub(super) fn end_block(&mut self) -> Result<(), S::Error> {
-        if self.open.size >= self.block_bytes / 2 { self.flush() } else { Ok(()) }
-    }
-
-    /// Whether the buffered keys would form an undersized block.
-    pub(super) fn is_small(&self) -> bool {
-        self.open.size > 0 && self.open.size < self.block_bytes / 4
-    }
-
-    /// Writes the remaining keys, and returns the descriptors of all blocks.
-    pub fn finish(mut self) -> Result<Vec<BlockRef>, S::Error> {
-        assert!(!self.is_key_open && !self.has_next_part(), "the last key is incomplete");
-        self.flush()?;
-        Ok(self.rows)
-    }
-
-    /// Whether the last block written or reused is a part whose key continues in the next block.
-    /// Such a block has `keys == 0`, because a key is counted only in its last block.
-    fn has_next_part(&self) -> bool {
-        self.rows.last().is_some_and(|row| row.keys == 0)
-    }
-
-    /// Records `key` as the last key, and asserts that it is in order.
-    fn advance_to_key(&mut self, key: &[u8]) {
-        if self.has_next_part() {
-            assert_eq!(self.last_key.as_deref(), Some(key), "a key's versions must be contiguous");
-            return;
-        }
-        let ascends = self.last_key.as_deref().is_none_or(|last| last < key);
-        assert!(
-            ascends,
-            "{:?} after {:?}: keys must be ascending",
-            key.escape_ascii(),
-            self.last_key
-        );
-        let last = self.last_key.get_or_insert_default();
-        last.clear();
-        last.extend_from_slice(key);
-    }
-
-    /// Writes all buffered keys, except one that can still get more versions.
-    fn flush(&mut self) -> Result<(), S::Error> {
-        let target = self.block_bytes;
-        let open_bytes = if self.is_key_open { self.open.last_key().size } else { 0 };
-        while self.open.size > open_bytes {
-            let size = self.open.size - open_bytes;
-            // If the keys slightly exceed one block, split them evenly rather than leave a tiny
-            // remainder.
-            let limit = if size <= target + target / 4 { size } else { target.min(size / 2) };
-            let complete = self.open.keys.len() - usize::from(self.is_key_open);
-            let count = self.open.keys_for_block(limit, target / 4).min(complete);
-            self.emit(count, Continuation::default())?;
-        }
-        Ok(())
-    }
-
-    /// Writes a block with the first `count` keys.
-    fn emit(&mut self, count: usize, continuation: Continuation) -> Result<(), S::Error> {
-        let block = self.open.block(count, continuation);
-        let mut stats = BlockStats::default();
-        for key in &self.open.keys[..count] {
-            stats.merge(&key.stats);
-        }
-        let long_key = LongKey::of(self.open.key(0));
-        let first_key = match long_key {
-            Some(_) => Bytes::new(),
-            None => Bytes::copy_from_slice(self.open.key(0)),
+    /// Those blocks are written once the deltas have reached the size of the blocks that they replace.
+    /// That costs at most twice the deltas, so a changed row is written at most three times, however
+    /// large the index is. They are also written if that frees a quarter of those blocks, for which the
+    /// writes that left the garbage have paid.
+    fn writes_delta(&self, changes: &Changes<'_>) -> bool {
+        // A delta from a partial checkpoint would lack the keys that are merged already.
+        let Some(previous) = self.previous.filter(|it| self.allows_deltas && !it.is_partial())
+        else {
+            return false;
         };
-        self.open.drain(count);
-        self.scratch.clear();
-        let bytes = block.encode(std::mem::take(&mut self.scratch));
-        let FileOffset { file, offset } = self.sink.block(&bytes)?;
-        self.rows.push(BlockRef {
-            file,
-            offset,
-            len: u32::try_from(bytes.len()).expect("a block is far below 4 GiB"),
-            crc: crc32c::crc32c(&bytes),
-            hash: BlockRef::hash_of(&bytes),
-            first_key,
-            long_key,
-            keys: stats.keys,
-            live: stats.live,
-            versions: stats.versions,
-            leased: stats.leased,
-            bytes: stats.bytes,
-            oldest: stats.oldest,
-            latest: stats.latest,
-            garbage_from: stats.garbage_from,
-        });
-        self.scratch = bytes;
-        Ok(())
-    }
-}
-
-/// Upper bound on a version's encoded size, excluding its key.
-fn bytes_at_most(version: &VersionRef<'_>) -> usize {
-    match version.value {
-        Value::Loaded(bytes) => VERSION_COST + bytes.len(),
-        Value::Stored(_) => VERSION_COST + PLACE_BYTES,
-    }
-}
-
-/// Whether a compaction at `compacted` removes `version`. `next` is the revision of the key's next
-/// version, if there is one.
-///
-/// A compaction keeps all versions at or above `compacted`. It keeps an older version only if a
-/// read at `compacted` returns it, which rules out tombstones and superseded versions.
-fn is_garbage(version: &VersionRef<'_>, next: Option<Revision>, compacted: Revision) -> bool {
-    version.modified < compacted
-        && (version.is_tombstone() || next.is_some_and(|next| next <= compacted))
-}
-
-/// Pairs each version of a key with the revision of the key's next version. The last of `versions`
-/// is paired with `after`.
-fn with_next<'a>(
-    versions: impl Iterator<Item = VersionRef<'a>>,
-    after: Option<Revision>,
-) -> impl Iterator<Item = (VersionRef<'a>, Option<Revision>)> {
-    let mut versions = versions.peekable();
-    std::iter::from_fn(move || {
-        let version = versions.next()?;
-        Some((version, versions.peek().map(|next| next.modified).or(after)))
-    })
-}
-
-impl OpenBlock {
-    fn begin_key(&mut self) {
-        let first = self.versions.len();
-        self.keys.push(OpenKey { first, size: 0, is_live: false, stats: BlockStats::default() });
-    }
-
-    fn last_key(&mut self) -> &mut OpenKey {
-        self.keys.last_mut().expect("a key was begun")
-    }
-
-    /// Adds a version to the last key.
-    fn push(&mut self, key: &[u8], version: &VersionRef<'_>) {
-        let start = self.heap.len();
-        let at = u32::try_from(start).expect("the buffer holds about three blocks");
-        // Each version takes one element of the block's `places`, and one `u32` of its `order`.
-        let mut size = size_of::<VersionPlace>() + 4;
-        if self.last_key().size == 0 {
-            push_key(key, &mut self.heap);
-            // Each key takes one `u32` of the block's `hints`.
-            size += 4;
+        if previous.faulty_files().iter().any(|file| file.segment.is_none()) {
+            return false;
         }
-        self.versions.push(VersionPlace { modified: version.modified.0, sub: version.sub, at });
-        push_version(version, &mut self.heap);
-        size += self.heap.len() - start;
-        self.size += size;
-        let open = self.last_key();
-        open.size += size;
-        open.is_live = !version.is_tombstone();
-        open.stats.push(key, version);
-    }
-
-    fn key(&self, k: usize) -> &[u8] {
-        let start = self.versions[self.keys[k].first].at as usize;
-        split_key(&self.heap[start..]).expect("an entry starts with its key").0
-    }
-
-    /// How many keys go into the next block so that it has at most `limit` bytes. The limit is
-    /// exceeded if the block would otherwise be smaller than `bytes_min`.
-    fn keys_for_block(&self, limit: usize, bytes_min: usize) -> usize {
-        let mut count = 0;
-        let mut size = 0;
-        for key in &self.keys {
-            if count > 0 && size >= bytes_min && size + key.size > limit {
-                break;
+        let Contents { blocks, deltas, .. } = previous.contents();
+        let mut replaced_bytes: u64 = blocks.iter().map(|row| u64::from(row.len)).sum();
+        let mut delta_bytes: u64 = deltas.iter().map(Delta::len_bytes).sum();
+        let mut rewritten_bytes = 0;
+        for (row, change) in previous.blocks().iter().zip(&changes.blocks) {
+            let len = u64::from(row.len);
+            if row.is_written() && change.delta_bytes == 0 && row.garbage_from > self.compacted {
+                replaced_bytes -= len;
+                continue;
             }
-            count += 1;
-            size += key.size;
+            let removed_bytes = row.garbage_share(len, self.compacted) + change.removed_bytes;
+            rewritten_bytes += len.saturating_sub(removed_bytes) + change.added_bytes;
+            delta_bytes += change.delta_bytes;
         }
-        count
+        let is_due = delta_bytes >= replaced_bytes
+            || rewritten_bytes <= replaced_bytes / 4 * 3
+            || deltas.len() >= DELTAS_MAX
+            || self.cleaning.defragments_through.is_some()
+            || !self.has_ample_space();
+        // On a full disk, a delta lets deletions and compactions free the logs and the segments.
+        let new_delta_bytes: u64 = changes.blocks.iter().map(|change| change.delta_bytes).sum();
+        let fits = rewritten_bytes <= self.cleaning.space_bytes.max(new_delta_bytes);
+        !(is_due && fits)
     }
 
-    /// The number of versions of the first `count` keys, and their size in the heap.
-    fn ends(&self, count: usize) -> (usize, usize) {
-        match self.keys.get(count) {
-            Some(next) => (next.first, self.versions[next.first].at as usize),
-            None => (self.versions.len(), self.heap.len()),
+    fn write_delta<S: Sink>(&self, sink: &mut S, changes: &Changes<'_>) -> Result<Delta, S::Error> {
+        let workers = &self.settings.workers;
+        let tasks = self.tasks(changes, |number| changes.blocks[number].delta_bytes);
+        let mut blocks = Vec::new();
+        for batch in tasks.chunks(workers.batch_len()) {
+            let mut new = Blocks::default();
+            let rows = |task: &_| {
+                merge(BlockSlice::default(), changes.versions(task), Revision::NEVER, self.settings)
+            };
+            workers.map(batch, rows).into_iter().for_each(|blocks| new.append(blocks));
+            blocks.extend(write_blocks(sink, new.as_slice(), workers)?);
         }
+        Ok(Delta { blocks, compacted: self.compacted, index_bytes: 0 })
     }
 
-    /// A block of the first `count` keys.
-    fn block(&self, count: usize, continuation: Continuation) -> Block {
-        let (versions, heap) = self.ends(count);
-        let keys = &self.keys[..count];
-        let places = &self.versions[..versions];
-        let skip = common_prefix_len(self.key(0), self.key(count - 1));
-        let hints: Vec<u32> = (0..count).map(|k| hint(self.key(k), skip)).collect();
-        let mut live = vec![0; count.div_ceil(64)];
-        for (k, key) in keys.iter().enumerate() {
-            live[k / 64] |= u64::from(key.is_live) << (k % 64);
+    /// Merges the changes into the blocks, and writes those that are not on disk, or only in the
+    /// `emptied` files. It keeps none of them, so that the index is not in memory twice. Returns the
+    /// descriptors of all blocks.
+    fn write_changed_blocks<S: Sink>(
+        &self,
+        sink: &mut S,
+        changes: &Changes<'_>,
+        emptied: &BTreeSet<FileId>,
+    ) -> Result<Vec<BlockRef>, S::Error> {
+        let workers = &self.settings.workers;
+        let index = changes.index();
+        let tasks = self.tasks(changes, |number| {
+            let row = &index.rows[number];
+            let change = &changes.blocks[number];
+            let is_changed = change.delta_bytes > 0 || row.garbage_from <= self.compacted;
+            if is_changed { u64::from(row.len) + change.added_bytes } else { 0 }
+        });
+        let mut rows = Vec::new();
+        for batch in tasks.chunks(workers.batch_len()) {
+            let mut new = Blocks::default();
+            let merged = |task: &Range<usize>| {
+                merge(
+                    index.slice(task.clone()),
+                    changes.versions(task),
+                    self.compacted,
+                    self.settings,
+                )
+            };
+            workers.map(batch, merged).into_iter().for_each(|blocks| new.append(blocks));
+            for row in new.rows.iter_mut().filter(|row| emptied.contains(&row.file_id())) {
+                row.file = BlockRef::UNWRITTEN;
+            }
+            rows.extend(write_blocks(sink, new.as_slice(), workers)?);
         }
-        let mut order: Vec<u32> = (0..versions as u32).collect();
-        order.sort_unstable_by_key(|v| (places[*v as usize].modified, places[*v as usize].sub));
-        let is_single_version = count == versions;
-        Block {
-            heap: self.heap[..heap].to_vec(),
-            order,
-            live,
-            firsts: if is_single_version {
-                Vec::new()
-            } else {
-                keys.iter().map(|k| k.first as u32).collect()
-            },
-            places: places.to_vec(),
-            tops: tops(&hints),
-            hints,
-            skip: skip as u32,
-            has_next_part: continuation.has_next_part,
-            continues: continuation.continues,
-        }
+        Ok(rows)
     }
 
-    /// Removes the first `count` keys.
-    fn drain(&mut self, count: usize) {
-        let (versions, heap) = self.ends(count);
-        self.size -= self.keys.drain(..count).map(|key| key.size).sum::<usize>();
-        self.versions.drain(..versions);
-        self.heap.drain(..heap);
-        for key in &mut self.keys {
-            key.first -= versions;
-        }
-        for version in &mut self.versions {
-            version.at -= heap as u32;
+    /// Divides the previous checkpoint's blocks into tasks, so that the results of a batch take about
+    /// as much memory as a step of loading them. `size` is that of the result for one block.
+    fn tasks(&self, changes: &Changes<'_>, size: impl Fn(usize) -> u64) -> Vec<Range<usize>> {
+        let ValueSettings { workers, block_bytes, step_bytes, .. } = self.settings;
+        changes.index().tasks(0, *block_bytes, step_bytes / workers.batch_len() as u64, size)
+    }
+}
+
+/// Writes those of `blocks` that are not on disk yet, and returns all descriptors for the manifest.
+fn write_blocks<S: Sink>(
+    sink: &mut S,
+    blocks: BlockSlice<'_>,
+    workers: &Workers,
+) -> Result<Vec<BlockRef>, S::Error> {
+    let mut rows: Vec<_> = blocks.rows.iter().map(BlockRef::for_manifest).collect();
+    let unwritten: Vec<_> = (0..rows.len()).filter(|number| !rows[*number].is_written()).collect();
+    for batch in unwritten.chunks(workers.batch_len()) {
+        let encoded = workers.map(batch, |number| {
+            let bytes = blocks.loaded[*number].encode();
+            (crc32c::crc32c(&bytes), BlockRef::hash_of(&bytes), bytes)
+        });
+        for (number, (crc, hash, bytes)) in batch.iter().zip(encoded) {
+            let row = &mut rows[*number];
+            let FileOffset { file, offset } = sink.block(&bytes)?;
+            let len = u32::try_from(bytes.len()).expect("a block is far below 4 GiB");
+            *row = BlockRef { file, offset, len, crc, hash, ..row.clone() };
         }
     }
+    Ok(rows)
 }

@@ -4,9 +4,9 @@ use cored_random::Random;
 
 use super::MemorySink;
 use super::*;
-use crate::mvcc::Store;
-use crate::mvcc::checkpoint::{Checkpoint, ValueSettings};
+use crate::mvcc::checkpoint::{BlockStats, is_garbage, with_next};
 use crate::mvcc::tests::Checkpoints;
+use crate::mvcc::{Store, Value, VersionRef};
 use crate::types::{KeyRange, LeaseId};
 
 const BLOCK_BYTES: usize = ValueSettings::BLOCK_BYTES;
@@ -167,6 +167,7 @@ fn a_build_moves_a_bounded_number_of_values() {
     checkpoints.omits_ids = true;
     checkpoints.build(at, &[], Revision::ZERO);
     checkpoints.omits_ids = false;
+    checkpoints.reopen();
     let cleaned = checkpoints.build(at, &[], Revision::ZERO);
     let segments = cleaned.segments().values();
     let moved: u64 = segments.filter(|it| it.id.is_some()).map(|it| it.live_values).sum();

@@ -34,6 +34,12 @@ const STORED: u8 = 8;
 /// (24).
 pub(in crate::mvcc) const VERSION_COST: usize = 16 + 4 + 1 + 24;
 
+/// Each key takes one element of `hints`.
+pub(super) const KEY_COLUMN_BYTES: usize = 4;
+
+/// Each version takes one element of `places`, and one of `order`.
+pub(super) const VERSION_COLUMN_BYTES: usize = 16 + 4;
+
 /// `tops` holds the last hint of each group of this many hints. A group fills two cache lines.
 const GROUP: usize = 32;
 
@@ -63,7 +69,7 @@ const GROUP: usize = 32;
 ///
 /// A key that was never updated and has no lease therefore has an overhead of 29 bytes and one bit.
 /// A lookup incurs five cache misses: the archive root, `tops`, `hints`, `places` and the entry.
-#[derive(Archive, Serialize)]
+#[derive(Archive, Serialize, Default)]
 pub(in crate::mvcc) struct Block {
     pub(in crate::mvcc) heap: Vec<u8>,
     pub(in crate::mvcc) order: Vec<u32>,
@@ -90,12 +96,99 @@ pub(in crate::mvcc) struct VersionPlace {
 const _: () = assert!(size_of::<ArchivedVersionPlace>() == 16, "must match the documented layout");
 const _: () = assert!(size_of::<ArchivedBlock>() == 62, "must match the documented layout");
 
+/// How a block with a single key relates to the other blocks with versions of that key.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Continuation {
+    /// Whether the previous block has older versions.
+    pub(super) continues: bool,
+    /// The revision of the first version in the next block, if that has newer ones.
+    pub(super) next_from: Option<Revision>,
+}
+
 impl Block {
     /// Appends the archive to `out`.
     pub(in crate::mvcc) fn encode(&self, out: Vec<u8>) -> Vec<u8> {
         rkyv::api::high::to_bytes_in::<_, Failure>(self, out)
             .expect("a block is far below the 2 GiB archive limit")
     }
+
+    /// The archive, without spare capacity.
+    pub(super) fn archive(&self) -> ValidArchive {
+        let words = self.order.len() + self.firsts.len() + self.hints.len() + self.tops.len();
+        let columns_bytes = 4 * words + 8 * self.live.len() + 16 * self.places.len();
+        let len = self.heap.len() + columns_bytes + size_of::<ArchivedBlock>();
+        let bytes = self.encode(Vec::with_capacity(len));
+        debug_assert_eq!(bytes.len(), len, "must match the documented layout");
+        ValidArchive(bytes.into())
+    }
+}
+
+/// The size on disk of a block whose heap has `heap_bytes`.
+pub(super) fn block_len(heap_bytes: usize, keys: usize, versions: usize) -> usize {
+    let firsts = if versions > keys { keys } else { 0 };
+    let key_bytes = KEY_COLUMN_BYTES * keys + 4 * (firsts + keys / GROUP) + 8 * keys.div_ceil(64);
+    heap_bytes + key_bytes + VERSION_COLUMN_BYTES * versions + size_of::<ArchivedBlock>()
+}
+
+/// What a block's descriptor needs to know about a valid entry that starts with a key.
+pub(super) struct EntrySummary<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) is_live: bool,
+    pub(super) is_leased: bool,
+    pub(super) value: Value<'a>,
+}
+
+impl<'a> EntrySummary<'a> {
+    #[inline(always)]
+    pub(super) fn of(entry: &'a [u8]) -> EntrySummary<'a> {
+        let (key, rest) = split_key(entry).expect("verified");
+        let flags = rest[0];
+        let rest = &rest[header_len(flags)..];
+        let value = match flags & STORED {
+            0 => Value::Loaded(rest),
+            _ => Value::Stored(rest.try_into().expect("verified")),
+        };
+        EntrySummary { key, is_live: flags & TOMBSTONE == 0, is_leased: flags & LEASED != 0, value }
+    }
+}
+
+/// The size of an entry between its key and its value.
+#[inline]
+fn header_len(flags: u8) -> usize {
+    let counts_len = if flags & (FIRST | TOMBSTONE) == 0 { 16 } else { 0 };
+    let lease_len = if flags & LEASED == 0 { 0 } else { 8 };
+    1 + counts_len + lease_len
+}
+
+#[inline]
+fn flags_of(version: &VersionRef<'_>) -> u8 {
+    let tombstone = version.is_tombstone();
+    let first = version.version == 1 && version.create == version.modified;
+    let leased = version.lease.is_some() && !tombstone;
+    let stored = matches!(version.value, Value::Stored(_));
+    let flag = |set: bool, flag: u8| if set { flag } else { 0 };
+    flag(tombstone, TOMBSTONE) | flag(first, FIRST) | flag(leased, LEASED) | flag(stored, STORED)
+}
+
+/// The bytes of a value in its entry.
+#[inline]
+fn entry_value<'a>(value: &'a Value<'_>) -> &'a [u8] {
+    match value {
+        Value::Loaded(bytes) => bytes,
+        Value::Stored(place) => place,
+    }
+}
+
+/// The size of a version's entry, except for the key.
+#[inline]
+pub(super) fn entry_len(version: &VersionRef<'_>) -> usize {
+    header_len(flags_of(version)) + entry_value(&version.value).len()
+}
+
+/// The size of a version in a block on disk, if it is the only one of its key there.
+pub(in crate::mvcc) fn row_bytes(version: &VersionRef<'_>) -> u64 {
+    let key_bytes = KEY_COLUMN_BYTES + size_of::<u32>() + version.key.len();
+    (key_bytes + VERSION_COLUMN_BYTES + entry_len(version)) as u64
 }
 
 pub(in crate::mvcc) fn tops(hints: &[u32]) -> Vec<u32> {
@@ -111,23 +204,16 @@ pub(in crate::mvcc) fn push_key(key: &[u8], heap: &mut Vec<u8>) {
 
 /// Appends a version's entry, except for the key.
 pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>) {
-    let tombstone = version.is_tombstone();
-    let first = version.version == 1 && version.create == version.modified;
-    let leased = version.lease.is_some() && !tombstone;
-    let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-    let (stored, rest) = match &version.value {
-        Value::Loaded(bytes) => (0, *bytes),
-        Value::Stored(place) => (STORED, &place[..]),
-    };
-    heap.push(flag(tombstone, TOMBSTONE) | flag(first, FIRST) | flag(leased, LEASED) | stored);
-    if !first && !tombstone {
+    let flags = flags_of(version);
+    heap.push(flags);
+    if flags & (FIRST | TOMBSTONE) == 0 {
         heap.extend_from_slice(&version.create.0.to_le_bytes());
         heap.extend_from_slice(&version.version.to_le_bytes());
     }
-    if leased {
+    if flags & LEASED != 0 {
         heap.extend_from_slice(&version.lease.0.to_le_bytes());
     }
-    heap.extend_from_slice(rest);
+    heap.extend_from_slice(entry_value(&version.value));
 }
 
 /// Reads a block in place.
@@ -198,7 +284,7 @@ impl ValidArchive {
     #[inline]
     pub(super) fn view<'a>(&'a self, first_key: &'a [u8]) -> BlockView<'a> {
         // SAFETY: the bytes are immutable, and either `ValidArchive::check` has validated them or
-        // `BlockView::without_history` has encoded them.
+        // `Block::archive` has encoded them.
         #[allow(unsafe_code)]
         let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(&self.0) };
         BlockView { block, first_key }
@@ -206,32 +292,45 @@ impl ValidArchive {
 }
 
 impl<'a> BlockView<'a> {
-    /// An archive of the same keys with only their latest versions. Its `order` is empty.
-    pub(super) fn without_history(&self) -> ValidArchive {
-        let mut heap = Vec::new();
-        let mut places = Vec::with_capacity(self.keys());
-        for k in 0..self.keys() {
-            let latest = self.version(k, self.first_version(k + 1) - 1).expect("verified");
-            let at = heap.len() as u32;
-            places.push(VersionPlace { modified: latest.modified.0, sub: latest.sub, at });
-            push_key(latest.key, &mut heap);
-            push_version(&latest, &mut heap);
-        }
+    /// An archive of the same keys with other versions. `fill` sets `heap`, `firsts`, `places` and
+    /// `order`.
+    pub(super) fn with_versions(&self, fill: impl FnOnce(&mut Block)) -> ValidArchive {
         let column = |column: &[ArchivedU32]| column.iter().map(|n| n.to_native()).collect();
-        let block = Block {
-            heap,
-            order: Vec::new(),
+        let mut block = Block {
             live: self.block.live.iter().map(|word| word.to_native()).collect(),
-            firsts: Vec::new(),
-            places,
             hints: column(&self.block.hints),
             tops: column(&self.block.tops),
             skip: self.block.skip.to_native(),
             has_next_part: self.block.has_next_part,
             continues: self.block.continues,
+            ..Block::default()
         };
-        // Copy the bytes, so that the encoder's excess capacity does not stay in memory.
-        ValidArchive(Bytes::copy_from_slice(&block.encode(Vec::new())))
+        fill(&mut block);
+        block.archive()
+    }
+
+    /// The block does not say at which revision the next part begins, so `next_from` is only a bound.
+    pub(super) fn continuation(&self) -> Continuation {
+        let next_from = self.block.has_next_part.then_some(Revision::MAX);
+        Continuation { continues: self.block.continues, next_from }
+    }
+
+    /// Whether the last version of this block comes before the first of `next`, by key and ID.
+    pub(super) fn precedes(&self, next: &BlockView<'_>) -> bool {
+        (self.last_key(), self.id(self.versions() - 1)) < (next.key(0), next.id(0))
+    }
+
+    /// The offset of version `v`'s entry in the heap, or the heap's size if there is no such version.
+    #[inline]
+    pub(super) fn entry_start(&self, v: usize) -> u32 {
+        self.block.places.get(v).map_or(self.block.heap.len() as u32, |place| place.at.to_native())
+    }
+
+    /// The entries of these versions, concatenated.
+    #[inline]
+    pub(super) fn entries(&self, versions: Range<usize>) -> &'a [u8] {
+        let heap: &'a [u8] = &self.block.heap;
+        &heap[self.entry_start(versions.start) as usize..self.entry_start(versions.end) as usize]
     }
 
     /// The number of keys.
@@ -377,6 +476,7 @@ impl<'a> BlockView<'a> {
     }
 
     /// Whether the latest version of key `k` is not a tombstone.
+    #[inline]
     pub(super) fn is_live(&self, k: usize) -> bool {
         self.block.live.get(k / 64).is_some_and(|word| word.to_native() >> (k % 64) & 1 == 1)
     }

@@ -112,13 +112,8 @@ impl<'a> KeyRef<'a> {
     pub fn versions(&self) -> impl Iterator<Item = VersionRef<'a>> + use<'a> {
         let checkpoint = self.checkpoint;
         let earlier = checkpoint.first_part(self.block)..self.block;
-        earlier.flat_map(move |block| checkpoint.part(block)).chain(self.last_part())
-    }
-
-    /// The versions in the key's last block, oldest first.
-    pub(in crate::mvcc) fn last_part(&self) -> impl Iterator<Item = VersionRef<'a>> + use<'a> {
-        let KeyRef { view, number, .. } = *self;
-        view.versions_of(number).map_while(move |v| view.version(number, v))
+        let earlier = earlier.flat_map(move |block| checkpoint.view(block).key_versions(0));
+        earlier.chain(self.view.key_versions(self.number))
     }
 
     /// The latest version; it may be a tombstone.

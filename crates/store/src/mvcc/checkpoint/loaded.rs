@@ -10,44 +10,56 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::super::search::partition_point;
+use super::super::value::{Place, Value};
 use super::super::version::{VersionId, VersionRef};
-use super::block::{BlockView, SegmentUse, ValidArchive};
-use super::files::CorruptionKind;
+use super::block::{
+    BlockView, EntrySummary, SegmentUse, ValidArchive, VersionPlace, push_key, push_version,
+};
 use super::packed::PackedHistory;
-use super::row::BlockRef;
 use crate::types::Revision;
 
 /// A verified block.
 #[derive(Clone)]
-pub(super) struct LoadedBlock {
-    /// The latest version of each key.
-    latest: ValidArchive,
+pub(in crate::mvcc) struct LoadedBlock {
+    /// The latest version of each key. Its `order` is empty if there is a `history`.
+    pub(super) latest: ValidArchive,
     /// `None` if every key has one version.
-    history: Option<Arc<PackedHistory>>,
+    pub(super) history: Option<Arc<PackedHistory>>,
     /// For each segment number, the count and size of this block's values in that segment.
     pub(super) stored: Arc<[(u32, SegmentUse)]>,
     pub(super) live_key_bytes: u64,
-    /// The [hash](BlockRef::hash_of) of the block as it is on disk.
-    pub(super) hash: u64,
 }
 
 impl LoadedBlock {
-    /// Verifies `bytes` as [`ValidArchive::check`] does.
-    pub(super) fn new(
-        bytes: Bytes,
-        row: &BlockRef,
-        at: Revision,
-    ) -> Result<LoadedBlock, CorruptionKind> {
-        let (archive, stored) = ValidArchive::check(bytes, row, at)?;
-        let block = archive.view(&[]);
-        let has_history = block.versions() > block.keys();
-        Ok(LoadedBlock {
-            history: if has_history { Some(Arc::new(PackedHistory::of(block))) } else { None },
-            stored: stored.into_iter().collect(),
-            live_key_bytes: block.live_key_bytes(),
-            hash: row.hash,
-            latest: if has_history { block.without_history() } else { archive },
-        })
+    /// The block as it is on disk.
+    pub(in crate::mvcc) fn encode(&self) -> Bytes {
+        if self.history.is_none() {
+            return self.bytes().clone();
+        }
+        let view = self.view(&[]);
+        let archive = view.keys.with_versions(|block| {
+            for k in 0..view.keys.keys() {
+                block.firsts.push(block.places.len() as u32);
+                let mut at = block.heap.len() as u32;
+                push_key(view.keys.key(k), &mut block.heap);
+                for version in view.key_versions(k) {
+                    block.places.push(VersionPlace {
+                        modified: version.modified.0,
+                        sub: version.sub,
+                        at,
+                    });
+                    push_version(&version, &mut block.heap);
+                    at = block.heap.len() as u32;
+                }
+            }
+            block.order.extend((0..).map_while(|rank| Some(view.ordered(rank)? as u32)));
+        });
+        archive.bytes().clone()
+    }
+
+    /// Whether both share their memory.
+    pub(super) fn is(&self, other: &LoadedBlock) -> bool {
+        self.bytes().as_ptr() == other.bytes().as_ptr()
     }
 
     pub(super) fn has_same_versions(&self, other: &LoadedBlock) -> bool {
@@ -121,6 +133,34 @@ impl<'a> LoadedView<'a> {
             Some(history) if v + 1 < history.first(k + 1) => history.old(self.keys.key(k), k, v),
             _ => self.latest(k),
         }
+    }
+
+    /// The versions of key `k`, oldest first.
+    pub(super) fn key_versions(self, k: usize) -> impl Iterator<Item = VersionRef<'a>> {
+        self.versions_of(k).map_while(move |v| self.version(k, v))
+    }
+
+    /// The indexes (k, v) of the versions whose values are in a segment that `is_wanted` selects, in
+    /// no particular order. It does not decode the other versions.
+    pub(super) fn stored_in(&self, is_wanted: impl Fn(u32) -> bool) -> Vec<(usize, usize)> {
+        let mut found = Vec::new();
+        for k in 0..self.keys.keys() {
+            if let Value::Stored(place) = &EntrySummary::of(self.keys.entries(k..k + 1)).value
+                && is_wanted(Place::decode(place).segment)
+            {
+                found.push((k, self.first(k + 1) - 1));
+            }
+        }
+        let segments = self.history.into_iter().flat_map(PackedHistory::segments);
+        // Before key k, there are `first(k) - k` old versions.
+        let mut k = 0;
+        for (number, segment) in segments.enumerate() {
+            if segment.is_some_and(&is_wanted) {
+                k = partition_point(k..self.keys.keys(), |k| self.first(k + 1) - (k + 1) <= number);
+                found.push((k, number + k));
+            }
+        }
+        found
     }
 
     /// The latest version of key `k` at or before `at`.

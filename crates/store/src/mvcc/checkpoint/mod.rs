@@ -6,6 +6,9 @@
 //! in files called *segments*, and the block holds their *places* (segment, offset, length and
 //! CRC).
 //!
+//! On disk, some blocks can be outdated, and *deltas* have the changes since (see the module
+//! `deltas`). In memory, all blocks are current.
+//!
 //! A *partial* checkpoint exists while a new checkpoint is being loaded. It has the new blocks up
 //! to some key, and the old blocks from there on (see the module `steps`).
 //!
@@ -14,11 +17,15 @@
 //! read from the disk.
 
 mod block;
+mod builder;
 mod cursor;
+mod deltas;
 mod files;
 mod history;
 mod loaded;
+mod merge;
 mod open;
+mod open_block;
 mod packed;
 mod possible;
 mod row;
@@ -29,6 +36,7 @@ mod tests;
 mod values;
 
 pub use cursor::{Cursor, KeyRef};
+pub use deltas::Delta;
 pub use files::{
     CheckpointFile, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef,
     read as read_file,
@@ -38,9 +46,10 @@ pub use open::{CheckpointLoader, Contents, ValueSettings};
 pub use row::{BlockRef, LongKey};
 pub use values::{Readahead, ValueReader};
 
-pub(super) use block::{
-    Block, SegmentUse, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
-};
+pub(super) use block::{SegmentUse, row_bytes};
+pub(super) use builder::{BlockSlice, Blocks, Builder};
+pub(super) use merge::{is_garbage, merge, with_next};
+#[cfg(test)]
 pub(super) use row::BlockStats;
 
 use std::collections::BTreeMap;
@@ -54,6 +63,7 @@ use super::search::{common_prefix_len, hint, partition_point};
 use super::step_budget::{COMPARISONS_PER_STEP, spend};
 use super::version::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
+use block::VERSION_COST;
 use loaded::{LoadedBlock, LoadedView};
 use steps::Partial;
 use values::{Faults, Segment};
@@ -76,7 +86,8 @@ const BLOCK_STEPS: usize = 4;
 /// - A key is counted only in its last part, so the descriptors of its other parts have
 ///   `keys == 0`. The checkpoint's final block therefore has `keys > 0`.
 /// - Every segment that a block refers to is in `segments`.
-/// - `loaded` has one element per descriptor, and `files` has the file of every block and segment.
+/// - `loaded` has one element per descriptor, and `files` has every file of `contents`, and that of
+///   every written block.
 /// - `at <= latest`. They differ only in a partial checkpoint.
 pub struct Checkpoint {
     at: Revision,
@@ -84,6 +95,9 @@ pub struct Checkpoint {
     latest: Revision,
     partial: Option<Partial>,
     contents: Contents,
+    /// The descriptors of the blocks in memory. They differ from those of `contents` if there are
+    /// deltas, or the checkpoint is partial.
+    blocks: Vec<BlockRef>,
     first_keys: FirstKeys,
     /// One for each of the checkpoint's blocks.
     loaded: Vec<LoadedBlock>,
@@ -120,14 +134,24 @@ impl fmt::Debug for Checkpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Checkpoint")
             .field("at", &self.at)
-            .field("blocks", &self.contents.blocks.len())
+            .field("blocks", &self.blocks.len())
             .field("keys", &self.keys)
             .field("versions", &self.versions)
             .finish_non_exhaustive()
     }
 }
 
+/// Where a version is in a checkpoint: its block, and the indexes of its key and of itself in that
+/// block. Sorts by key and version ID.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct VersionAt {
+    pub(super) block: u32,
+    k: u32,
+    v: u32,
+}
+
 impl Checkpoint {
+    /// What is on disk. A partial checkpoint has the blocks and deltas of the last complete one.
     pub fn contents(&self) -> &Contents {
         &self.contents
     }
@@ -167,9 +191,13 @@ impl Checkpoint {
         self.loaded[block].memory_bytes()
     }
 
-    /// The descriptors of all blocks, in key order.
+    pub(super) fn index(&self) -> BlockSlice<'_> {
+        BlockSlice { rows: &self.blocks, loaded: &self.loaded }
+    }
+
+    /// The descriptors of all blocks in memory, in key order.
     pub fn blocks(&self) -> &[BlockRef] {
-        &self.contents.blocks
+        &self.blocks
     }
 
     /// The number of keys, including those whose latest version is a tombstone.
@@ -191,7 +219,7 @@ impl Checkpoint {
         self.logical_bytes
     }
 
-    /// The size of all blocks on disk, which bounds how much of the index the next build rewrites.
+    /// The size that all current blocks take on disk, which bounds how much of the index the next build rewrites.
     pub fn block_bytes(&self) -> u64 {
         self.block_bytes
     }
@@ -244,6 +272,23 @@ impl Checkpoint {
         view.latest(view.keys.find(key).ok()?)
     }
 
+    /// Like [`Checkpoint::latest`], if the caller knows that no other block than `block` can have it.
+    pub(super) fn latest_in(
+        &self,
+        block: usize,
+        key: &[u8],
+    ) -> Option<(VersionAt, VersionRef<'_>)> {
+        let view = self.view(block);
+        let k = view.keys.find(key).ok()?;
+        let at = VersionAt { block: block as u32, k: k as u32, v: view.first(k + 1) as u32 - 1 };
+        Some((at, view.latest(k)?))
+    }
+
+    pub(super) fn version(&self, at: VersionAt) -> VersionRef<'_> {
+        let found = self.view(at.block as usize).version(at.k as usize, at.v as usize);
+        found.expect("it was found in this checkpoint")
+    }
+
     /// Returns `key` as a slice of its block, without copying. The slice keeps the block in memory.
     /// `None` if the checkpoint lacks the key.
     pub fn held_key(&self, key: &[u8]) -> Option<Bytes> {
@@ -287,7 +332,7 @@ impl Checkpoint {
     pub fn rank(&self, key: &[u8]) -> u64 {
         let Some(number) = self.block_of(key) else { return 0 };
         let before = self.live_before[number];
-        if self.contents.blocks[number].first_key == key {
+        if self.blocks[number].first_key == key {
             return before;
         }
         let view = self.view(number);
@@ -308,7 +353,7 @@ impl Checkpoint {
         for number in blocks.clone() {
             // Skip a block with nothing above `at`, or whose only key continues in the next block
             // (`keys == 0`). That key is counted in its last block.
-            let row = &self.contents.blocks[number];
+            let row = &self.blocks[number];
             if row.latest <= at || row.keys == 0 {
                 continue;
             }
@@ -383,8 +428,8 @@ impl Checkpoint {
     /// Visits every key whose latest version has a lease, in key order. Reads only blocks that
     /// contain such keys.
     pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) {
-        for number in 0..self.contents.blocks.len() {
-            if self.contents.blocks[number].leased == 0 {
+        for number in 0..self.blocks.len() {
+            if self.blocks[number].leased == 0 {
                 continue;
             }
             let view = self.view(number);
@@ -398,14 +443,14 @@ impl Checkpoint {
 
     #[inline]
     fn view(&self, number: usize) -> LoadedView<'_> {
-        self.loaded[number].view(&self.contents.blocks[number].first_key)
+        self.loaded[number].view(&self.blocks[number].first_key)
     }
 
     /// The only block that can hold the latest version of `key`. `None` if no block starts at or
     /// before `key`.
     #[inline]
     fn block_of(&self, key: &[u8]) -> Option<usize> {
-        self.first_keys.upper_bound(key, &self.contents.blocks).checked_sub(1)
+        self.first_keys.upper_bound(key, &self.blocks).checked_sub(1)
     }
 
     /// The blocks that may hold a key in `range`.
@@ -426,7 +471,7 @@ impl Checkpoint {
 
     /// Whether block `number` continues the previous block's only key, with newer versions of it.
     pub(super) fn continues(&self, number: usize) -> bool {
-        number > 0 && self.contents.blocks[number - 1].keys == 0
+        number > 0 && self.blocks[number - 1].keys == 0
     }
 
     /// If the only key of block `number` continues in the next block, returns the revision of its
@@ -465,12 +510,6 @@ impl Checkpoint {
         let first = self.first_part(last);
         let begun = self.blocks()[first..last].partition_point(|row| row.oldest <= at);
         first + begun.saturating_sub(1)
-    }
-
-    /// The versions of the only key of block `number`.
-    pub(super) fn part(&self, number: usize) -> impl Iterator<Item = VersionRef<'_>> {
-        let view = self.view(number);
-        view.versions_of(0).map_while(move |v| view.version(0, v))
     }
 }
 

@@ -2,26 +2,65 @@
 //! checkpoint already has is shared by both. Also defines the loader's inputs, `Contents` and
 //! `ValueSettings`.
 
-use std::collections::{BTreeMap, HashMap, btree_map};
+use std::collections::{BTreeMap, BTreeSet, HashMap, btree_map};
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use super::super::cache::ValueCache;
+use super::super::workers::Workers;
+use super::block::ValidArchive;
+use super::builder::{BlockSlice, Blocks};
+use super::deltas::{Delta, DeltaCursor, DeltaMerge};
 use super::files::{
     self, CheckpointFile, Corruption, CorruptionKind, FileId, MissingFile, ReadError, SegmentRef,
 };
 use super::loaded::LoadedBlock;
+use super::open_block::OpenBlock;
 use super::values::{Faults, Segment};
 use super::{BlockRef, Checkpoint, FirstKeys};
 use crate::types::Revision;
 
+/// Limits the number of steps, because each step costs O(blocks). A step loads at least the size of
+/// the previous index divided by this number.
+const STEPS_MAX: u64 = 32;
+
+/// Startup merges as many deltas in one pass over the index as have this fraction (1/n) of its size.
+/// All their rows can be in the range of one block, and are then in memory twice.
+const PASS_DIVISOR: u64 = 4;
+
 /// The descriptors of a checkpoint's blocks and segments, as its manifest lists them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
-    /// In key order.
+    /// In key order. With deltas, they are those of an earlier checkpoint.
     pub blocks: Vec<BlockRef>,
+    /// The changes since `blocks`, oldest first.
+    pub deltas: Vec<Delta>,
     /// In ascending order of their numbers.
     pub segments: Vec<SegmentRef>,
+}
+
+impl Contents {
+    /// `blocks`, and then those of each delta.
+    pub fn all_blocks(&self) -> impl DoubleEndedIterator<Item = &BlockRef> {
+        self.blocks.iter().chain(self.deltas.iter().flat_map(|delta| &delta.blocks))
+    }
+
+    /// Like [`Contents::all_blocks`].
+    pub fn all_blocks_mut(&mut self) -> impl Iterator<Item = &mut BlockRef> {
+        self.blocks.iter_mut().chain(self.deltas.iter_mut().flat_map(|delta| &mut delta.blocks))
+    }
+
+    /// The file and the byte range of each block and segment.
+    pub fn parts(&self) -> impl Iterator<Item = (FileId, Range<u64>)> {
+        let blocks = self.all_blocks().map(|row| (row.file_id(), row.part()));
+        blocks.chain(self.segments.iter().map(|row| (row.file_id(), row.part())))
+    }
+
+    /// The size of all blocks and segments.
+    pub fn len_bytes(&self) -> u64 {
+        self.parts().map(|(_, part)| part.end - part.start).sum()
+    }
 }
 
 /// How a member stores values.
@@ -40,6 +79,7 @@ pub struct ValueSettings {
     /// One [step](CheckpointLoader::step) loads blocks until they take this much memory, or 1/32 of
     /// the previous index's size if that is more.
     pub step_bytes: u64,
+    pub workers: Workers,
 }
 
 impl ValueSettings {
@@ -58,7 +98,13 @@ impl ValueSettings {
             segment_bytes: 64 << 20,
             block_bytes: Self::BLOCK_BYTES,
             step_bytes: Self::STEP_BYTES,
+            workers: Workers::default(),
         }
+    }
+
+    /// The memory that one step may add to an index of this size.
+    pub(in crate::mvcc) fn step_bytes_for(&self, index_bytes: u64) -> u64 {
+        self.step_bytes.max(index_bytes / STEPS_MAX)
     }
 
     /// Whether a value belongs in a segment. `is_old` means that its key has a later version. Such
@@ -87,15 +133,23 @@ pub struct CheckpointLoader<'a> {
     pub(super) files: BTreeMap<FileId, Arc<dyn CheckpointFile>>,
     /// The segments whose files are missing or too short.
     lost: Vec<Corruption>,
+    /// One for each of `contents.blocks`. Empty if the last delta is merged into `previous` instead.
     pub(super) loaded: Vec<OnceLock<LoadedBlock>>,
-    /// The blocks of `previous`, by hash. A block that has only moved to another file is found
-    /// here, and shares its memory with `previous`.
-    by_hash: HashMap<u64, &'a LoadedBlock>,
+    /// The blocks of `previous`. A block that has only been written to another file is found here,
+    /// and shares its memory with `previous`.
+    by_summary: HashMap<BlockSummary, &'a LoadedBlock>,
+}
+
+/// A block's number of versions, and their lowest and highest revision.
+type BlockSummary = (u32, Revision, Revision);
+
+fn summary_of(row: &BlockRef) -> BlockSummary {
+    (row.versions, row.oldest, row.latest)
 }
 
 impl<'a> CheckpointLoader<'a> {
     /// Opens the files of `contents`, which has revision `at`. If it was built from `previous`,
-    /// their common files and blocks are not opened again.
+    /// their common files and blocks are not opened again, and only its last delta is read.
     ///
     /// # Errors
     /// If `open` fails, or a file of blocks is missing or too short. A missing or short segment is
@@ -108,11 +162,9 @@ impl<'a> CheckpointLoader<'a> {
     ) -> Result<CheckpointLoader<'a>, ReadError> {
         let mut files = BTreeMap::new();
         let mut lost = Vec::new();
-        let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
-        let segments = contents.segments.iter().map(|row| (row.file_id(), row.part()));
-        for (file, range) in blocks.chain(segments) {
+        for (file, range) in contents.parts() {
             if let Some(known) = previous.and_then(|checkpoint| checkpoint.files.get(&file)) {
-                files.insert(file, Arc::clone(known));
+                files.entry(file).or_insert_with(|| Arc::clone(known));
                 continue;
             }
             let mut why = CorruptionKind::Truncated;
@@ -134,21 +186,23 @@ impl<'a> CheckpointLoader<'a> {
                 lost.push(corruption);
             }
         }
-        // The blocks that are already in memory, by their location on disk.
-        let mut known = HashMap::new();
-        if let Some(previous) = previous {
-            known.reserve(previous.loaded.len());
-            for (row, block) in previous.blocks().iter().zip(&previous.loaded) {
+        let mut loaded = Vec::new();
+        let mut by_summary = HashMap::new();
+        if previous.is_none() || contents.deltas.is_empty() {
+            // The blocks that are already in memory, by their location on disk.
+            let mut known = HashMap::new();
+            let index = previous.map(Checkpoint::index).unwrap_or_default();
+            for (row, block) in index.rows.iter().zip(index.loaded) {
                 known.insert((row.file, row.offset), block);
+                by_summary.insert(summary_of(row), block);
             }
+            let share = |row: &BlockRef| match known.get(&(row.file, row.offset)) {
+                Some(loaded) if row.is_written() => OnceLock::from((*loaded).clone()),
+                _ => OnceLock::new(),
+            };
+            loaded = contents.blocks.iter().map(share).collect();
         }
-        let share = |row: &BlockRef| match known.get(&(row.file, row.offset)) {
-            Some(loaded) => OnceLock::from((*loaded).clone()),
-            None => OnceLock::new(),
-        };
-        let loaded = contents.blocks.iter().map(share).collect();
-        let by_hash = known.into_values().map(|block| (block.hash, block)).collect();
-        Ok(CheckpointLoader { at, contents, settings, previous, files, lost, loaded, by_hash })
+        Ok(CheckpointLoader { at, contents, settings, previous, files, lost, loaded, by_summary })
     }
 
     /// The numbers of the blocks that are not loaded yet.
@@ -160,8 +214,17 @@ impl<'a> CheckpointLoader<'a> {
     pub fn load(&self, number: usize) -> Result<u64, ReadError> {
         let row = &self.contents.blocks[number];
         let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.part())?;
-        let block = LoadedBlock::new(bytes, row, self.at).map_err(|why| row.corruption(why))?;
-        if let Some(&known) = self.by_hash.get(&block.hash)
+        let checked = ValidArchive::check(bytes, row, self.at);
+        let (archive, stored) = checked.map_err(|why| row.corruption(why))?;
+        let view = archive.view(&[]);
+        let block = if view.versions() > view.keys() {
+            OpenBlock::pack(view)
+        } else {
+            let live_key_bytes = view.live_key_bytes();
+            let stored = stored.into_iter().collect();
+            LoadedBlock { latest: archive, history: None, stored, live_key_bytes }
+        };
+        if let Some(&known) = self.by_summary.get(&summary_of(row))
             && known.has_same_versions(&block)
         {
             self.loaded[number].get_or_init(|| known.clone());
@@ -170,54 +233,131 @@ impl<'a> CheckpointLoader<'a> {
         Ok(self.loaded[number].get_or_init(|| block).memory_bytes())
     }
 
-    /// Loads the remaining blocks.
+    /// Loads the remaining blocks, and merges the deltas.
     ///
     /// # Errors
     /// If a block is corrupt, cannot be read or refers to an unknown segment, or if the blocks
     /// overlap or are out of order.
     pub fn finish(mut self) -> Result<Checkpoint, ReadError> {
+        if let Some(previous) = self.delta_base() {
+            return self.merge_delta(previous, u64::MAX, &mut |_| ());
+        }
         for number in self.unloaded() {
             self.load(number)?;
         }
-        let loaded = std::mem::take(&mut self.loaded).into_iter();
-        let loaded: Vec<_> =
-            loaded.map(|cell| cell.into_inner().expect("all are loaded")).collect();
-        // The manifest omits long first keys, so they are taken from the blocks.
-        for (row, block) in self.contents.blocks.iter_mut().zip(&loaded) {
+        let mut index = self.take_loaded(self.loaded.len());
+        let mut deltas = &self.contents.deltas[..];
+        if !deltas.is_empty() {
+            check_order(index.as_slice(), 0..index.rows.len())?;
+        }
+        while !deltas.is_empty() {
+            let merged = self.merge_pass(&mut index, deltas)?;
+            deltas = &deltas[merged..];
+        }
+        self.assemble(index, true)
+    }
+
+    /// The checkpoint into which the last delta must be merged, if that is how this one is loaded.
+    pub(super) fn delta_base(&self) -> Option<&'a Checkpoint> {
+        self.previous.filter(|_| !self.contents.deltas.is_empty())
+    }
+
+    pub(super) fn delta_merge<'s>(
+        &'s self,
+        deltas: &'s [Delta],
+        cursors: Vec<DeltaCursor>,
+    ) -> DeltaMerge<'s> {
+        DeltaMerge { deltas, cursors, at: self.at, files: &self.files, settings: self.settings }
+    }
+
+    /// Merges the first of `deltas` into `index`, and returns how many. Nothing else refers to the
+    /// old blocks, so each step frees them.
+    fn merge_pass(&self, index: &mut Blocks, deltas: &[Delta]) -> Result<usize, ReadError> {
+        let index_bytes: u64 = index.loaded.iter().map(LoadedBlock::memory_bytes).sum();
+        let step_bytes = self.settings.step_bytes_for(index_bytes);
+        let mut sum_bytes = 0;
+        let fits = |delta: &&Delta| {
+            sum_bytes += delta.len_bytes();
+            sum_bytes <= step_bytes.max(index_bytes / PASS_DIVISOR)
+        };
+        let count = deltas.iter().take_while(fits).count().max(1);
+        let mut merge = self.delta_merge(&deltas[..count], vec![DeltaCursor::default(); count]);
+        let mut from = Some(Vec::new());
+        while let Some(key) = from {
+            let (old, new) = merge.step(index.as_slice(), &key, step_bytes, &mut |_| ())?;
+            from = index.rows.get(old.end).map(|row| row.first_key.to_vec());
+            index.splice(old, new);
+        }
+        Ok(count)
+    }
+
+    /// The first `count` blocks, which must be loaded.
+    pub(super) fn take_loaded(&mut self, count: usize) -> Blocks {
+        let mut blocks = Blocks::default();
+        let cells = std::mem::take(&mut self.loaded).into_iter().take(count);
+        for (row, cell) in self.contents.blocks.iter().zip(cells) {
+            let block = cell.into_inner().expect("it is loaded");
+            let mut row = row.clone();
+            // The manifest omits long first keys, so they are taken from the blocks.
             if let Some(long_key) = row.long_key {
                 row.first_key = long_key.of_verified(block.bytes());
             }
+            blocks.push(row, block);
         }
-        let rows = &self.contents.blocks;
-        check_order(rows)?;
-        let mut segments = self.segments();
-        for (index, (row, block)) in rows.iter().zip(&loaded).enumerate() {
-            let mismatch = row.corruption(CorruptionKind::Row);
-            let last_key = block.view(&row.first_key).keys.last_key();
-            // Blocks must not overlap, unless a key continues in the next block (`keys == 0`).
-            if row.keys > 0
-                && let Some(next) = rows.get(index + 1)
-                && last_key >= &next.first_key[..]
-            {
-                return Err(mismatch.into());
-            }
-            for (number, used) in &*block.stored {
+        blocks
+    }
+
+    /// Verifies that the blocks of `index` fit together, and returns what each segment holds for them.
+    /// It skips the blocks at both ends that are those of the previous checkpoint, so the steps of a
+    /// build together visit each block about once.
+    fn count_values(&self, index: BlockSlice<'_>) -> Result<BTreeMap<u32, Segment>, Corruption> {
+        let old = self.previous.map_or(&[][..], |previous| &previous.loaded);
+        let is_same = |(old, new): &(&LoadedBlock, &LoadedBlock)| old.is(new);
+        let before = old.iter().zip(index.loaded).take_while(is_same).count();
+        let from_end = old[before..].iter().rev().zip(index.loaded[before..].iter().rev());
+        let after = from_end.take_while(is_same).count();
+        let changed = before..index.loaded.len() - after;
+        check_order(index, before.saturating_sub(1)..changed.end)?;
+
+        let mut segments = self.previous.map(|it| it.segments.clone()).unwrap_or_default();
+        for (number, used) in old[before..old.len() - after].iter().flat_map(|it| &*it.stored) {
+            segments.get_mut(number).expect("it was counted").remove_live(*used);
+        }
+        for row in &self.contents.segments {
+            segments.entry(row.number).or_insert_with(|| Segment::of(row));
+        }
+        for block in changed {
+            let mismatch = index.rows[block].corruption(CorruptionKind::Row);
+            for (number, used) in &*index.loaded[block].stored {
                 segments.get_mut(number).ok_or(mismatch)?.add_live(*used);
             }
         }
-        Ok(self.assemble(loaded, segments))
+        Ok(segments)
     }
 
-    fn segments(&self) -> BTreeMap<u32, Segment> {
-        self.contents.segments.iter().map(|row| (row.number, Segment::of(row))).collect()
-    }
-
-    fn assemble(self, loaded: Vec<LoadedBlock>, segments: BTreeMap<u32, Segment>) -> Checkpoint {
-        let CheckpointLoader { at, contents, settings, previous, files, lost, .. } = self;
-        let rows = &contents.blocks;
-        assert_eq!(loaded.len(), rows.len(), "each descriptor must have a loaded block");
+    /// The checkpoint with these blocks in memory. If it `is_complete`, it keeps only the files that
+    /// it needs.
+    pub(super) fn assemble(
+        self,
+        index: Blocks,
+        is_complete: bool,
+    ) -> Result<Checkpoint, ReadError> {
+        let mut segments = self.count_values(index.as_slice())?;
+        let CheckpointLoader { at, mut contents, settings, previous, mut files, lost, .. } = self;
+        let Blocks { rows, loaded } = index;
+        let index_bytes = loaded.iter().map(LoadedBlock::memory_bytes).sum();
+        // A build learns only now which segments it has emptied.
+        if is_complete && previous.is_some() {
+            segments.retain(|_, segment| segment.live_values > 0);
+            contents.segments.retain(|row| segments.contains_key(&row.number));
+            let needed: BTreeSet<FileId> = contents.parts().map(|(file, _)| file).collect();
+            files.retain(|file, _| needed.contains(file));
+            if let Some(delta) = contents.deltas.last_mut() {
+                delta.index_bytes = index_bytes;
+            }
+        }
         debug_assert!(
-            rows.iter().all(|row| files.contains_key(&row.file_id())),
+            rows.iter().all(|row| !row.is_written() || files.contains_key(&row.file_id())),
             "the file of a block is not open"
         );
         debug_assert!(
@@ -227,7 +367,7 @@ impl<'a> CheckpointLoader<'a> {
         let sum = |field: fn(&BlockRef) -> u64| rows.iter().map(field).sum();
         let mut live_before = vec![0];
         let mut live = 0;
-        for row in rows {
+        for row in &rows {
             live += u64::from(row.live);
             live_before.push(live);
         }
@@ -238,48 +378,58 @@ impl<'a> CheckpointLoader<'a> {
         // The blocks from which a compaction at `at` would remove nothing. Such a compaction
         // removes all tombstones below `at`, so every tombstone in these blocks is at `at`.
         let compacted = rows.iter().filter(|row| row.garbage_from > at);
-        Checkpoint {
+        Ok(Checkpoint {
             at,
             latest: at,
             partial: None,
-            first_keys: FirstKeys::of(rows),
+            first_keys: FirstKeys::of(&rows),
             live_before,
             keys: sum(|row| row.keys.into()),
             versions: sum(|row| row.versions.into()),
             logical_bytes: sum(|row| row.bytes),
             block_bytes: sum(|row| row.len.into()),
-            index_bytes: loaded.iter().map(LoadedBlock::memory_bytes).sum(),
+            index_bytes,
             live_key_bytes: loaded.iter().map(|block| block.live_key_bytes).sum(),
             last_deleted_bytes: compacted.map(BlockRef::deleted_bytes).sum(),
             faults,
             is_defragmentation_requested: false.into(),
             settings: settings.clone(),
             contents,
+            blocks: rows,
             loaded,
             segments,
             files,
-        }
+        })
     }
 }
 
-/// Checks that the first keys ascend, except that a block whose key continues (`keys == 0`) must be
-/// followed by a block with the same key.
-fn check_order(rows: &[BlockRef]) -> Result<(), Corruption> {
-    for (row, next) in rows.iter().zip(rows.iter().skip(1)) {
+/// Checks that each of the blocks `numbers` comes before the next one. If its key continues
+/// (`keys == 0`), the next block must have only newer versions of that key.
+fn check_order(index: BlockSlice<'_>, numbers: Range<usize>) -> Result<(), Corruption> {
+    for number in numbers {
+        let row = &index.rows[number];
         let has_next_part = row.keys == 0;
+        let Some(next) = index.rows.get(number + 1) else {
+            if has_next_part {
+                return Err(row.corruption(CorruptionKind::OutOfOrder));
+            }
+            break;
+        };
+        let view = index.view(number);
         let is_in_order = if has_next_part {
+            let part = index.view(number + 1);
             row.first_key == next.first_key
+                && part.keys.keys() == 1
+                && view.id(view.versions() - 1) < part.id(0)
         } else {
             row.first_key < next.first_key
         };
         if !is_in_order {
             return Err(next.corruption(CorruptionKind::OutOfOrder));
         }
-    }
-    if let Some(last) = rows.last()
-        && last.keys == 0
-    {
-        return Err(last.corruption(CorruptionKind::OutOfOrder));
+        if !has_next_part && view.keys.last_key() >= &next.first_key[..] {
+            return Err(row.corruption(CorruptionKind::Row));
+        }
     }
     Ok(())
 }

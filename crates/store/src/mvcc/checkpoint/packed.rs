@@ -5,7 +5,6 @@
 use super::super::search::partition_point;
 use super::super::value::{Place, Value};
 use super::super::version::{VersionId, VersionRef};
-use super::block::BlockView;
 use super::table::Table;
 use crate::types::{LeaseId, Revision};
 
@@ -42,44 +41,54 @@ pub(super) struct PackedHistory {
     heap: Box<[u8]>,
 }
 
+/// The contents of an old version, before it is packed.
+#[derive(Clone, Copy)]
+pub(super) struct OldVersion {
+    pub(super) create: Revision,
+    pub(super) version: i64,
+    pub(super) lease: LeaseId,
+    pub(super) is_stored: bool,
+    /// Unless `is_stored`, only the offset and the length are set, and refer to the heap.
+    pub(super) place: Place,
+}
+
 impl PackedHistory {
-    /// Packs a verified block.
-    pub(super) fn of(block: BlockView<'_>) -> PackedHistory {
-        let mut old = Vec::with_capacity(block.versions() - block.keys());
+    /// Packs the versions of a block. `ends` has the index after each key's last version, `ids` has
+    /// the ID of each version, and `order` lists the versions in revision order.
+    pub(super) fn new(
+        ends: impl Iterator<Item = u32> + Clone,
+        ids: impl Iterator<Item = VersionId> + Clone,
+        order: &[u32],
+        old: &[OldVersion],
+        heap: &[u8],
+    ) -> PackedHistory {
         let mut runs = Vec::new();
-        let mut heap = Vec::new();
-        for k in 0..block.keys() {
-            let versions = block.versions_of(k);
-            for v in versions.start..versions.end - 1 {
-                let version = block.version(k, v).expect("verified");
-                let run = [version.create.0, version.version - v as i64, version.lease.0];
+        let mut run_of = Vec::with_capacity(old.len());
+        let mut first = 0;
+        for end in ends.clone() {
+            for v in first..end - 1 {
+                let version = &old[run_of.len()];
+                let run = [version.create.0, version.version - i64::from(v), version.lease.0];
                 if runs.last() != Some(&run) {
                     runs.push(run);
                 }
-                let run = runs.len() as i64 - 1;
-                old.push(match version.value {
-                    Value::Stored(place) => {
-                        let Place { segment, offset, len, crc } = Place::decode(&place);
-                        [run, 1, segment.into(), offset as i64, len.into(), crc.into()]
-                    }
-                    Value::Loaded(bytes) => {
-                        let offset = heap.len() as i64;
-                        heap.extend_from_slice(bytes);
-                        [run, 0, 0, offset, bytes.len() as i64, 0]
-                    }
-                });
+                run_of.push(runs.len() as u32 - 1);
             }
+            first = end;
         }
-        let first = |k| [block.versions_of(k).start as i64];
-        let id = |v| block.id(v).map(|(revision, sub)| [revision.0, sub.into()]);
-        let ordered = |rank| block.ordered(rank).map(|v| [v as i64 - rank as i64]);
+        let old_row = |(version, run): (&OldVersion, &u32)| {
+            let Place { segment, offset, len, crc } = version.place;
+            let is_stored = version.is_stored.into();
+            [(*run).into(), is_stored, segment.into(), offset as i64, len.into(), crc.into()]
+        };
+        let distances = order.iter().enumerate().map(|(rank, v)| [i64::from(*v) - rank as i64]);
         PackedHistory {
-            firsts: Table::of(&(0..=block.keys()).map(first).collect::<Vec<_>>()),
-            ids: Table::of(&(0..).map_while(id).collect::<Vec<_>>()),
-            order: Table::of(&(0..).map_while(ordered).collect::<Vec<_>>()),
-            old: Table::of(&old),
-            runs: Table::of(&runs),
-            heap: heap.as_slice().into(),
+            firsts: Table::of([0].into_iter().chain(ends).map(|first| [first.into()])),
+            ids: Table::of(ids.map(|(revision, sub)| [revision.0, sub.into()])),
+            order: Table::of(distances),
+            old: Table::of(old.iter().zip(&run_of).map(old_row)),
+            runs: Table::of(runs.iter().copied()),
+            heap: heap.into(),
         }
     }
 
@@ -119,6 +128,12 @@ impl PackedHistory {
     pub(super) fn ordered(&self, rank: usize) -> Option<usize> {
         let [distance] = self.order.get(rank)?;
         Some((rank as i64 + distance) as usize)
+    }
+
+    /// For each old version in turn, the number of the segment with its value, if it is in one.
+    pub(super) fn segments(&self) -> impl Iterator<Item = Option<u32>> {
+        let rows = (0..).map_while(|row| self.old.get(row));
+        rows.map(|[_, is_stored, segment, ..]| (is_stored == 1).then_some(segment as u32))
     }
 
     /// Version `v`, which must be an old version of `key`, whose index is `k`.

@@ -31,16 +31,6 @@ impl Checkpoint {
         {
             return Err("the segments have invalid numbers");
         }
-        for number in 1..self.blocks().len() {
-            if self.blocks()[number - 1].keys > 0 {
-                continue;
-            }
-            let before = self.view(number - 1);
-            let part = self.view(number);
-            if part.keys.keys() != 1 || before.id(before.versions() - 1) >= part.id(0) {
-                return Err("the blocks of one key do not continue each other");
-            }
-        }
         let mut previous = None;
         for version in self.history(&[KeyRange::all()], Revision::ZERO, self.at()) {
             if !version.is_possible() {
@@ -60,7 +50,8 @@ impl Checkpoint {
         let mut reader = self.reader();
         for pass in 0..PASSES {
             let mut values = Vec::new();
-            self.visit_stored(|number| number % PASSES == pass, |_, value, _| values.push(value));
+            let is_wanted = |number| number % PASSES == pass;
+            self.visit_stored(0..self.blocks.len(), is_wanted, |it| values.push(it.value));
             values.sort_unstable();
             for value in &values {
                 reader.read(value)?;

@@ -23,7 +23,7 @@ const FIRST_KEY_AT: usize = size_of::<u32>();
 /// row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRef {
-    /// The number of the checkpoint that wrote the block.
+    /// The number of the checkpoint that wrote the block, or [`BlockRef::UNWRITTEN`].
     pub file: u64,
     pub offset: u64,
     pub len: u32,
@@ -81,6 +81,61 @@ impl LongKey {
 }
 
 impl BlockRef {
+    /// The `file` of a block that exists only in memory, because a [delta](super::Delta) has changed
+    /// it. Its `len` is what it would take on disk, and it has no offset or checksums.
+    pub const UNWRITTEN: u64 = u64::MAX;
+
+    /// `first_key` is a slice of the block.
+    pub(super) fn unwritten(first_key: Bytes, len: usize, stats: &BlockStats) -> BlockRef {
+        let long_key = LongKey::of(&first_key);
+        BlockRef {
+            file: BlockRef::UNWRITTEN,
+            offset: 0,
+            len: u32::try_from(len).expect("a block is far below 4 GiB"),
+            crc: 0,
+            hash: 0,
+            first_key: if long_key.is_some() { first_key } else { first_key.to_vec().into() },
+            long_key,
+            keys: stats.keys,
+            live: stats.live,
+            versions: stats.versions,
+            leased: stats.leased,
+            bytes: stats.bytes,
+            oldest: stats.oldest,
+            latest: stats.latest,
+            garbage_from: stats.garbage_from,
+        }
+    }
+
+    pub fn is_written(&self) -> bool {
+        self.file != BlockRef::UNWRITTEN
+    }
+
+    /// The descriptor as the manifest has it. A long first key is a slice of its block, and would keep
+    /// that in memory.
+    pub(in crate::mvcc) fn for_manifest(&self) -> BlockRef {
+        let first_key = if self.long_key.is_some() { Bytes::new() } else { self.first_key.clone() };
+        BlockRef { first_key, ..*self }
+    }
+
+    /// Estimates which share of `bytes`, a size of this block, is garbage after a compaction at
+    /// `compacted`.
+    ///
+    /// A compaction above all of the block's revisions leaves one version per live key, and the rest is
+    /// garbage. For an earlier compaction, the garbage is assumed to grow linearly from
+    /// `garbage_from`, the first revision at which the block has any, to the block's latest revision.
+    /// All versions are assumed to have the same size.
+    pub(in crate::mvcc) fn garbage_share(&self, bytes: u64, compacted: Revision) -> u64 {
+        if self.garbage_from > compacted || self.versions == 0 {
+            return 0;
+        }
+        let garbage = bytes / u64::from(self.versions) * u64::from(self.versions - self.live);
+        let span = |from: Revision, to: Revision| (to.0.saturating_sub(from.0)).max(1) as u128;
+        let whole = span(self.garbage_from, self.latest.next());
+        let passed = span(self.garbage_from, compacted.next()).min(whole);
+        (u128::from(garbage) * passed / whole) as u64
+    }
+
     pub fn hash_of(block: &[u8]) -> u64 {
         XxHash3_64::oneshot(block)
     }

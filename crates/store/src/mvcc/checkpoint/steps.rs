@@ -17,18 +17,19 @@
 //! Combined with the frozen layers, every state has the same keys and versions, apart from garbage.
 //! A partial checkpoint has no manifest, and is never copied. If a step fails, the next build
 //! starts from the latest partial checkpoint.
+//!
+//! A step gets its new blocks by reading them from the disk, or by merging a [delta](super::deltas)
+//! into the old ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::builder::Blocks;
+use super::deltas::DeltaCursor;
 use super::row::FIRST_KEY_BYTES_MAX;
-use super::{BlockRef, Checkpoint, CheckpointLoader, ReadError};
-
-/// Limits the number of steps, because each step costs O(blocks). A step loads at least the size of
-/// the previous index divided by this number.
-const STEPS_MAX: u64 = 32;
+use super::{BlockRef, Checkpoint, CheckpointLoader, Contents, ReadError};
 
 /// What distinguishes a partial checkpoint.
 pub(super) struct Partial {
@@ -36,6 +37,8 @@ pub(super) struct Partial {
     end: Bytes,
     /// The descriptors of the last complete checkpoint, with long first keys truncated.
     complete_blocks: Arc<[BlockRef]>,
+    /// Where the next step continues to read, if the build has written a delta.
+    delta: DeltaCursor,
 }
 
 /// A key at which a partial checkpoint can switch from new blocks to old ones, because no old or
@@ -70,30 +73,57 @@ impl Checkpoint {
 
 impl CheckpointLoader<'_> {
     /// Loads blocks until they take [`step_bytes`](super::ValueSettings::step_bytes) of memory, or
-    /// 1/`STEPS_MAX` of the previous index if that is more, and continues to the next `Boundary`.
+    /// 1/32 of the previous index if that is more, and continues to the next `Boundary`.
     /// There it returns a partial checkpoint, which the caller passes as `previous` to the next
     /// step's loader. If no boundary follows, it loads all remaining blocks and returns the
-    /// complete checkpoint. Calls `pause` after each block, with the overall progress in percent.
+    /// complete checkpoint. Calls `pause` in between, with the overall progress in percent.
     ///
     /// A step never stops between two blocks of one key. That adds little memory: a build rewrites
     /// only a few of a key's blocks, and the unchanged ones are shared with `previous`.
-    pub fn step(self, pause: &mut dyn FnMut(usize)) -> Result<Checkpoint, ReadError> {
+    pub fn step(mut self, pause: &mut dyn FnMut(usize)) -> Result<Checkpoint, ReadError> {
         let index_bytes = self.previous.map_or(0, Checkpoint::index_bytes);
-        let step_bytes = self.settings.step_bytes.max(index_bytes / STEPS_MAX);
+        let step_bytes = self.settings.step_bytes_for(index_bytes);
+        if let Some(previous) = self.delta_base() {
+            return self.merge_delta(previous, step_bytes, pause);
+        }
+        let workers = &self.settings.workers;
         let mut loaded_bytes = 0;
-        for number in self.unloaded() {
-            // Finding a boundary needs this block's first key, so the block is loaded first. If the
-            // step stops here, the block is dropped, and the next step loads it again.
-            let block_bytes = self.load(number)?;
-            if loaded_bytes >= step_bytes
-                && let Some(boundary) = self.boundary_before(number)
-            {
-                return self.finish_partial(&boundary);
+        // Finding a boundary needs a block's first key, so the block is loaded first. Those after the
+        // boundary are dropped, and the next step loads them again.
+        for batch in self.unloaded().chunks(workers.threads) {
+            let sizes = workers.try_map(batch, |number| self.load(*number))?;
+            for (&number, block_bytes) in batch.iter().zip(sizes) {
+                if loaded_bytes >= step_bytes
+                    && let Some(Boundary { new_blocks, old_blocks }) = self.boundary_before(number)
+                {
+                    let new = self.take_loaded(new_blocks);
+                    return self.finish_partial(new, old_blocks, DeltaCursor::default());
+                }
+                loaded_bytes += block_bytes;
             }
-            loaded_bytes += block_bytes;
-            pause(100 * number / self.loaded.len());
+            pause(100 * batch[0] / self.loaded.len());
         }
         self.finish()
+    }
+
+    /// Takes the next step of merging the last delta into `previous`.
+    pub(super) fn merge_delta(
+        self,
+        previous: &Checkpoint,
+        step_bytes: u64,
+        pause: &mut dyn FnMut(usize),
+    ) -> Result<Checkpoint, ReadError> {
+        let last = &self.contents.deltas[self.contents.deltas.len() - 1..];
+        let cursor = previous.partial.as_ref().map(|partial| partial.delta.clone());
+        let mut merge = self.delta_merge(last, vec![cursor.unwrap_or_default()]);
+        let (old, new) = merge.step(previous.index(), previous.merged_end(), step_bytes, pause)?;
+        let cursor = merge.cursors.remove(0);
+        let mut merged = previous.index().slice(0..old.start).to_blocks();
+        merged.append(new);
+        if old.end == previous.blocks.len() {
+            return self.assemble(merged, true);
+        }
+        self.finish_partial(merged, old.end, cursor)
     }
 
     /// The boundary between the new blocks `number - 1` and `number`, which must be loaded. There
@@ -111,30 +141,31 @@ impl CheckpointLoader<'_> {
         Some(Boundary { new_blocks: number, old_blocks })
     }
 
-    /// Combines the new blocks before `boundary` with the old blocks after it.
-    fn finish_partial(mut self, boundary: &Boundary) -> Result<Checkpoint, ReadError> {
+    /// Combines the `new` blocks with the old ones from number `old_start` on.
+    fn finish_partial(
+        mut self,
+        mut new: Blocks,
+        old_start: usize,
+        delta: DeltaCursor,
+    ) -> Result<Checkpoint, ReadError> {
         let previous = self.previous.expect("a boundary implies a previous checkpoint");
-        let old_rows = &previous.blocks()[boundary.old_blocks..];
-        self.contents.blocks.truncate(boundary.new_blocks);
-        self.contents.blocks.extend_from_slice(old_rows);
-        self.loaded.truncate(boundary.new_blocks);
-        self.loaded.extend(
-            previous.loaded[boundary.old_blocks..].iter().map(|block| block.clone().into()),
-        );
+        let old = previous.index().slice(old_start..previous.blocks.len());
+        new.append(old.to_blocks());
         // The old blocks still refer to the old segments and files.
         let segments = previous.contents.segments.iter().chain(&self.contents.segments);
         let segments: BTreeMap<_, _> = segments.map(|row| (row.number, *row)).collect();
-        self.contents.segments = segments.into_values().collect();
+        self.contents =
+            Contents { segments: segments.into_values().collect(), ..previous.contents.clone() };
         self.files.extend(previous.files.clone());
-        let mut checkpoint = self.finish()?;
+        let mut checkpoint = self.assemble(new, false)?;
         // After a failure, the steps of the next build start over at the first key. The keys that
         // were merged before stay merged, so the end must not move back.
-        let end = Bytes::copy_from_slice(previous.merged_end().max(&old_rows[0].first_key));
+        let end = Bytes::copy_from_slice(previous.merged_end().max(&old.rows[0].first_key));
         let complete_blocks = match &previous.partial {
             Some(partial) => Arc::clone(&partial.complete_blocks),
             None => previous.blocks().iter().map(detached).collect(),
         };
-        checkpoint.partial = Some(Partial { end, complete_blocks });
+        checkpoint.partial = Some(Partial { end, complete_blocks, delta });
         // The old blocks may lack frozen versions, so only the previous revision is complete.
         checkpoint.at = previous.at;
         debug_assert!(checkpoint.at <= checkpoint.latest, "the previous checkpoint is newer");

@@ -23,26 +23,45 @@ struct Column {
 }
 
 impl<const N: usize> Table<N> {
-    pub(super) fn of(rows: &[[i64; N]]) -> Table<N> {
+    /// Iterates over `rows` twice.
+    pub(super) fn of(rows: impl Iterator<Item = [i64; N]> + Clone) -> Table<N> {
+        let mut lowest = [i64::MAX; N];
+        let mut highest = [i64::MIN; N];
+        let mut len = 0;
+        rows.clone().for_each(|row| {
+            lowest = std::array::from_fn(|column| lowest[column].min(row[column]));
+            highest = std::array::from_fn(|column| highest[column].max(row[column]));
+            len += 1;
+        });
         let mut row_bits = 0;
         let columns: [Column; N] = std::array::from_fn(|column| {
-            let values = rows.iter().map(|row| row[column]);
-            let lowest = values.clone().min().unwrap_or(0);
-            let unused_bits = values.max().unwrap_or(0).abs_diff(lowest).leading_zeros();
+            let lowest = lowest[column].min(highest[column]);
+            let unused_bits = highest[column].abs_diff(lowest).leading_zeros();
             let start_bit = row_bits;
             row_bits += 64 - unused_bits as usize;
             Column { lowest, mask: u64::MAX.checked_shr(unused_bits).unwrap_or(0), start_bit }
         });
-        let mut words = vec![0; rows.len() * row_bits / 64 + 2].into_boxed_slice();
-        for (number, row) in rows.iter().enumerate() {
-            for (column, value) in columns.iter().zip(row) {
-                let bit = number * row_bits + column.start_bit;
-                let bits = u128::from(value.abs_diff(column.lowest)) << (bit % 64);
-                words[bit / 64] |= bits as u64;
-                words[bit / 64 + 1] |= (bits >> 64) as u64;
+        let widths = columns.map(|column| column.mask.count_ones());
+        let mut words = vec![0; len * row_bits / 64 + 2].into_boxed_slice();
+        // The word that is being filled, its index, and its number of used bits.
+        let mut word = 0;
+        let mut index = 0;
+        let mut used = 0;
+        rows.for_each(|row| {
+            for column in 0..N {
+                let bits = row[column].wrapping_sub(columns[column].lowest) as u64;
+                word |= bits << used;
+                used += widths[column];
+                if used >= 64 {
+                    words[index] = word;
+                    index += 1;
+                    used -= 64;
+                    word = bits.checked_shr(widths[column] - used).unwrap_or(0);
+                }
             }
-        }
-        Table { columns, row_bits, len: rows.len(), words }
+        });
+        words[index] = word;
+        Table { columns, row_bits, len, words }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -82,10 +101,10 @@ mod tests {
             let mut rows: Vec<_> = (0..70).map(|_| row()).collect();
             rows[1][3] = i64::MIN;
             rows[2][3] = i64::MAX;
-            let table = Table::of(&rows);
+            let table = Table::of(rows.iter().copied());
             assert!((0..).map_while(|row| table.get(row)).eq(rows));
             assert!(table.heap_bytes() <= 70 * (bits + 2 + 64) / 8 + 16);
         }
-        assert_eq!(Table::of(&[[3, -3]; 1000]).heap_bytes(), 16);
+        assert_eq!(Table::of([[3, -3]; 1000].into_iter()).heap_bytes(), 16);
     }
 }

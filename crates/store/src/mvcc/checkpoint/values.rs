@@ -16,11 +16,12 @@ use super::super::cache::ValueCache;
 use super::super::stored_value::{StoredValue, ValueId};
 use super::super::value::Place;
 use super::super::version::VersionRef;
-use super::Checkpoint;
 use super::block::SegmentUse;
 use super::files::{
     self, CheckpointFile, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef,
 };
+use super::{Checkpoint, VersionAt};
+use crate::probe::visit_entries;
 use crate::types::Revision;
 
 /// A reader tracks this many interleaved runs. A *run* is a series of reads at nearby, ascending
@@ -39,6 +40,7 @@ const GAP_BYTES_MAX: u64 = 64 << 10;
 const READAHEAD_BYTES_MAX: u64 = 512 << 10;
 
 /// A segment's location, and how much of it is still in use.
+#[derive(Clone)]
 pub(in crate::mvcc) struct Segment {
     pub(in crate::mvcc) id: Option<SegmentId>,
     pub(in crate::mvcc) file: FileId,
@@ -61,6 +63,11 @@ impl Segment {
         self.live_values += used.values;
     }
 
+    pub(super) fn remove_live(&mut self, used: SegmentUse) {
+        self.live_bytes -= used.bytes + used.values * self.tag_bytes();
+        self.live_values -= used.values;
+    }
+
     fn tag_bytes(&self) -> u64 {
         if self.id.is_some() { SegmentId::TAG_BYTES as u64 } else { 0 }
     }
@@ -81,6 +88,15 @@ impl Segment {
     pub(in crate::mvcc) fn len_bytes(&self) -> u64 {
         self.part.end - self.part.start
     }
+}
+
+/// A version whose value is in a segment.
+pub(in crate::mvcc) struct StoredVersion<'a> {
+    pub(in crate::mvcc) at: VersionAt,
+    pub(in crate::mvcc) version: VersionRef<'a>,
+    pub(in crate::mvcc) value: StoredValue,
+    /// The revision of the key's next version, or `None` for its latest version.
+    pub(in crate::mvcc) next: Option<Revision>,
 }
 
 /// The corruption found in a checkpoint's files, and the state of their repair.
@@ -323,36 +339,33 @@ impl Checkpoint {
         files::read(&*self.files[&file], file, part)
     }
 
-    /// Visits the stored values in the segments that `is_wanted` selects, in key order.
-    /// `each` also gets the revision of the key's next version, or `None` for its latest version.
+    /// Visits the stored values of these `blocks` that are in the segments that `is_wanted` selects.
     pub(in crate::mvcc) fn visit_stored<'a>(
         &'a self,
+        blocks: Range<usize>,
         is_wanted: impl Fn(u32) -> bool,
-        mut each: impl FnMut(VersionRef<'a>, StoredValue, Option<Revision>),
+        mut each: impl FnMut(StoredVersion<'a>),
     ) {
-        for number in 0..self.loaded.len() {
-            if !self.segments_of(number).any(&is_wanted) {
+        for block in blocks {
+            let segments = self.loaded[block].stored.iter().map(|(number, _)| *number);
+            let wanted: Vec<u32> = segments.filter(|number| is_wanted(*number)).collect();
+            if wanted.is_empty() {
                 continue;
             }
-            let view = self.view(number);
-            for k in 0..view.keys.keys() {
-                let versions = view.versions_of(k).map_while(|v| view.version(k, v));
-                let mut versions = versions.peekable();
-                while let Some(version) = versions.next() {
-                    if let Some(value) = version.stored()
-                        && is_wanted(value.place.segment)
-                    {
-                        let next = versions.peek().map(|next| next.modified);
-                        each(version, value, next.or(self.next_part_from(number)));
-                    }
-                }
+            let view = self.view(block);
+            visit_entries(view.versions());
+            for (k, v) in view.stored_in(|number| wanted.binary_search(&number).is_ok()) {
+                let version = view.version(k, v).expect("verified");
+                let next = if v + 1 < view.first(k + 1) {
+                    view.id(v + 1).map(|(revision, _)| revision)
+                } else {
+                    self.next_part_from(block)
+                };
+                let at = VersionAt { block: block as u32, k: k as u32, v: v as u32 };
+                let value = version.stored().expect("it is in a segment");
+                each(StoredVersion { at, version, value, next });
             }
         }
-    }
-
-    /// The numbers of the segments in which a block has values.
-    pub(in crate::mvcc) fn segments_of(&self, block: usize) -> impl Iterator<Item = u32> {
-        self.loaded[block].stored.iter().map(|(number, _)| *number)
     }
 
     /// Reads each key's latest value into the cache, if that value is in a segment. Does nothing
@@ -362,17 +375,15 @@ impl Checkpoint {
         let mut values = Vec::new();
         let capacity_bytes = self.cache().capacity_bytes();
         let mut needed_bytes = 0;
-        self.visit_stored(
-            |_| true,
-            |_, value, next| {
-                if next.is_none() {
-                    needed_bytes += ValueCache::entry_bytes(value.place.len.into());
-                    if needed_bytes <= capacity_bytes {
-                        values.push(value);
-                    }
+        let add = |StoredVersion { value, next, .. }| {
+            if next.is_none() {
+                needed_bytes += ValueCache::entry_bytes(value.place.len.into());
+                if needed_bytes <= capacity_bytes {
+                    values.push(value);
                 }
-            },
-        );
+            }
+        };
+        self.visit_stored(0..self.blocks.len(), |_| true, add);
         if needed_bytes > capacity_bytes {
             return Ok(());
         }
@@ -413,7 +424,9 @@ impl Checkpoint {
         let faulty = self.faulty_files();
         let mut suspects = Vec::new();
         let is_faulty = |number| faulty.contains(&self.segments[&number].file);
-        self.visit_stored(is_faulty, |version, value, _| suspects.push((value, version.key)));
+        self.visit_stored(0..self.blocks.len(), is_faulty, |it| {
+            suspects.push((it.value, it.version.key))
+        });
         suspects.sort_unstable();
         let mut reader = self.reader();
         let mut lost = Vec::new();

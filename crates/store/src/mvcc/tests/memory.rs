@@ -23,6 +23,7 @@ pub(in crate::mvcc) struct Checkpoints {
     /// Whether the segments have no IDs, like those of release 0.4.
     pub omits_ids: bool,
     pub cleaning: Cleaning,
+    pub allows_deltas: bool,
     pub disk: Disk,
     checkpoint: Option<Arc<Checkpoint>>,
     /// What [`Checkpoints::step`] is loading. Clearing it stands for a failure.
@@ -41,6 +42,7 @@ impl Checkpoints {
             settings: ValueSettings { block_bytes, ..ValueSettings::default() },
             omits_ids: false,
             cleaning: Cleaning::ORDINARY,
+            allows_deltas: false,
             disk: Disk::default(),
             checkpoint: None,
             loading: None,
@@ -58,6 +60,8 @@ impl Checkpoints {
     /// Sometimes changes the format, changes the cleaning, or reopens the checkpoint.
     pub fn vary(&mut self, random: &mut Random) {
         self.omits_ids ^= random.percent(if self.omits_ids { 30 } else { 10 });
+        self.allows_deltas = random.percent(90);
+        self.settings.workers.threads = 1 + random.index(3);
         self.cleaning = Cleaning {
             space_bytes: if random.percent(70) { u64::MAX } else { random.scaled(1 << 16) },
             defragments_through: random.percent(20).then(|| random.below(self.disk.checkpoint + 1)),
@@ -107,7 +111,8 @@ impl Checkpoints {
     fn write(&mut self, layers: &[&Layer], compacted: Revision) -> Contents {
         let build = Build::new(self.checkpoint.as_deref(), layers, compacted, &self.settings);
         self.disk.checkpoint += 1;
-        let contents = Build { cleaning: self.cleaning, ..build }.run(&mut self.disk);
+        let build = Build { cleaning: self.cleaning, allows_deltas: self.allows_deltas, ..build };
+        let contents = build.run(&mut self.disk);
         let mut contents = contents.expect("the data to rewrite is intact");
         if self.omits_ids {
             contents.segments.iter_mut().for_each(|segment| segment.id = None);
@@ -119,6 +124,12 @@ impl Checkpoints {
     pub fn reopen(&mut self) -> Arc<Checkpoint> {
         let checkpoint = self.checkpoint.take().expect("built");
         self.open(checkpoint.at(), checkpoint.contents().clone())
+    }
+
+    /// Loads `contents` as after a restart, and leaves the latest checkpoint as it is.
+    pub fn load(&self, at: Revision, contents: Contents) -> Result<Checkpoint, ReadError> {
+        let open = |id| Ok(Arc::clone(&self.disk.files[&id]) as Arc<dyn CheckpointFile>);
+        CheckpointLoader::new(at, contents, (&self.settings, None), &open)?.finish()
     }
 
     fn open(&mut self, at: Revision, contents: Contents) -> Arc<Checkpoint> {
@@ -139,7 +150,7 @@ pub(in crate::mvcc) struct Disk {
     files: BTreeMap<FileId, Arc<File>>,
     /// The number of the latest build.
     pub checkpoint: u64,
-    /// The values that were appended to segments.
+    /// The values that were appended to segments, with their tags.
     pub appended: Vec<u8>,
     segments: u64,
 }

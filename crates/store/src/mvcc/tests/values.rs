@@ -9,7 +9,7 @@ use cored_random::Random;
 use super::transcripts::NONE;
 use super::{Checkpoints, Row, read_missing, row};
 use crate::mvcc::build::Cleaning;
-use crate::mvcc::checkpoint::{Checkpoint, CorruptionKind, ReadError};
+use crate::mvcc::checkpoint::{Checkpoint, CorruptionKind, ReadError, SegmentId};
 use crate::mvcc::{Digest, HashWalk, Store, StoredValue, VersionRef};
 use crate::types::{KeyRange, Revision};
 
@@ -47,13 +47,19 @@ impl Member {
         self.store.compact(self.store.highest());
     }
 
-    /// Returns what the checkpoint wrote to segments.
+    /// Returns the values that the checkpoint wrote to segments, if they have the usual size.
     fn checkpoint(&mut self) -> Vec<u8> {
         let (at, compacted) = (self.store.highest(), self.store.compacted);
         self.store.freeze(at);
         let checkpoint = self.checkpoints.build(at, &[&*self.store.frozen()[0]], compacted);
         self.store.swap(checkpoint);
-        take(&mut self.checkpoints.disk.appended)
+        let appended = take(&mut self.checkpoints.disk.appended);
+        let len = value(0).len();
+        appended
+            .chunks_exact(len + SegmentId::TAG_BYTES)
+            .flat_map(|it| &it[..len])
+            .copied()
+            .collect()
     }
 
     fn built(&self) -> &Checkpoint {

@@ -1,6 +1,7 @@
 //! Tests the checkpoint against a model, and with every kind of corruption.
 
 mod corruption;
+mod deltas;
 mod layout;
 mod model;
 
@@ -14,7 +15,7 @@ use super::{
     BlockRef, Checkpoint, CheckpointFile, CheckpointLoader, Contents, Corruption, FileId,
     ReadError, ValueSettings,
 };
-use crate::mvcc::build::{Builder, MemorySink};
+use crate::mvcc::build::{BulkBuild, MemorySink};
 use crate::mvcc::tests::{Row, row};
 use crate::mvcc::{Store, Value, VersionId, VersionRef};
 use crate::redo::Change;
@@ -134,14 +135,12 @@ fn some_range(random: &mut Random, keys: usize) -> KeyRange {
 /// Builds the blocks of a model as file 1, with all values in them.
 fn blocks(model: &Model, block_bytes: usize) -> (Vec<BlockRef>, Vec<u8>) {
     let mut memory = MemorySink::new(1);
-    let mut builder = Builder::new(&mut memory, block_bytes);
+    let settings = ValueSettings { block_bytes, inline_bytes: usize::MAX, ..Default::default() };
+    let mut build = BulkBuild::new(&mut memory, Revision::NEVER, &settings);
     for (key, rows) in &model.keys {
-        for row in rows {
-            builder.push(key, &row.view()).expect("in memory");
-        }
-        builder.end_key().expect("in memory");
+        build.add_each(key, rows.iter().map(Row::view)).expect("in memory");
     }
-    (builder.finish().expect("in memory"), memory.bytes)
+    (build.finish().expect("in memory").blocks, memory.bytes)
 }
 
 /// Starts to load the result of [`blocks`].

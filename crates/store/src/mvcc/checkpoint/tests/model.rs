@@ -3,6 +3,8 @@
 
 use super::*;
 use crate::mvcc::Layer;
+use crate::mvcc::checkpoint::block::ValidArchive;
+use crate::mvcc::checkpoint::values::StoredVersion;
 use crate::mvcc::tests::Checkpoints;
 
 struct World {
@@ -14,6 +16,7 @@ struct World {
     keys: usize,
     reused: usize,
     parts: usize,
+    deltas: usize,
 }
 
 impl World {
@@ -42,6 +45,7 @@ impl World {
         let file = self.checkpoints.disk.checkpoint;
         self.reused += checkpoint.blocks().iter().filter(|row| row.file != file).count();
         self.parts += checkpoint.blocks().iter().filter(|row| row.keys == 0).count();
+        self.deltas += checkpoint.contents().deltas.len();
         self.check_totals();
     }
 
@@ -65,16 +69,22 @@ impl World {
         assert_eq!(leased, bound.map(|row| (row.key.clone(), row.lease)).collect::<Vec<_>>());
         let mut live_bytes: BTreeMap<u32, u64> = BTreeMap::new();
         let mut stored_bytes = 0;
-        checkpoint.visit_stored(
-            |_| true,
-            |_, value, _| {
-                let has_id = checkpoint.segments[&value.place.segment].id.is_some();
-                let (id_bytes, tag_bytes) = if has_id { (8, 4) } else { (0, 0) };
-                *live_bytes.entry(value.place.segment).or_insert(id_bytes) +=
-                    u64::from(value.place.len) + tag_bytes;
-                stored_bytes += value.place.len as usize;
-            },
-        );
+        let add = |StoredVersion { value, .. }| {
+            let has_id = checkpoint.segments[&value.place.segment].id.is_some();
+            let (id_bytes, tag_bytes) = if has_id { (8, 4) } else { (0, 0) };
+            *live_bytes.entry(value.place.segment).or_insert(id_bytes) +=
+                u64::from(value.place.len) + tag_bytes;
+            stored_bytes += value.place.len as usize;
+        };
+        checkpoint.visit_stored(0..checkpoint.blocks.len(), |_| true, add);
+        // A block in memory is what the disk would accept for its descriptor.
+        for (row, block) in checkpoint.blocks.iter().zip(&checkpoint.loaded) {
+            let bytes = block.encode();
+            assert_eq!(bytes.len(), row.len as usize);
+            let (crc, hash) = (crc32c::crc32c(&bytes), BlockRef::hash_of(&bytes));
+            ValidArchive::check(bytes, &BlockRef { crc, hash, ..row.clone() }, self.revision)
+                .expect("a valid block");
+        }
         let bytes_in_segments = |stores_old_values: bool| {
             let mut bytes = 0;
             for rows in self.model.keys.values() {
@@ -166,6 +176,7 @@ fn run(seed: u64, keys: usize, block_bytes: usize, checkpoints: usize, writes: u
         keys,
         reused: 0,
         parts: 0,
+        deltas: 0,
     };
     for _ in 0..checkpoints {
         // Cleaning and changes of format rewrite most blocks, so half of the seeds have neither.
@@ -192,9 +203,13 @@ fn incremental_checkpoints_of_few_keys_with_long_histories() {
 #[test]
 fn incremental_checkpoints_of_many_keys() {
     let mut reused = 0;
+    let mut deltas = 0;
     for seed in 100..124 {
-        reused += run(seed, 700, 2_000, 15, 200).reused;
+        let world = run(seed, 700, 2_000, 15, 200);
+        reused += world.reused;
+        deltas += world.deltas;
     }
+    assert!(deltas > 20, "{deltas} deltas");
     assert!(reused > 400, "most blocks are reused");
 }
 
