@@ -6,4 +6,5 @@ mod cache;
 pub(crate) mod pool;
 mod priority;
 pub(crate) mod readers;
+mod scrub;
 pub(crate) mod worker;

@@ -1,14 +1,14 @@
 //! The background thread, for slow work that must not run on an executor: building checkpoints,
-//! freeing large structures, fetching a peer's checkpoint, and scrubbing (scanning for corrupt
-//! data). It throttles itself unless its result is awaited. Its priority is not lower than the
-//! cores', because on busy CPUs writes would then wait too long for a checkpoint.
+//! freeing large structures, and fetching a peer's checkpoint. It throttles itself unless its result
+//! is awaited. Its priority is not lower than the cores', because on busy CPUs writes would then wait
+//! too long for a checkpoint.
 //!
 //! The cores only load a checkpoint at startup, so after fetching one the member shuts down
 //! gracefully and restarts.
 
 use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use concurrent_queue::ConcurrentQueue;
 use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::transfer::{Purpose, Senders};
-use cored_disk::checkpoints::{BuildError, Checkpoints, Part, Throttle, ThrottleOverride};
+use cored_disk::checkpoints::{BuildError, Checkpoints, ThrottleOverride};
 use cored_disk::disk_reserve::DiskReserve;
 use cored_engine::{BackgroundWork, CheckpointBuild, NeedsCheckpoint};
 use cored_peer::{CheckpointClient, Links, Route};
@@ -27,16 +27,14 @@ use cored_store::types::Revision;
 
 use super::cache::Warming;
 use super::priority::enter_background;
+use super::scrub;
 use crate::memory::allocator;
 
-/// The time over which one scrub of the latest checkpoint is spread: 3.4 MB/s for 2 GiB.
-const SCRUB_INTERVAL: Duration = Duration::from_secs(600);
+/// An idle thread looks this often for files that were removed from the directory.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Limits the scrub's reads. A large checkpoint thus takes longer: 40 minutes for 20 GB.
-const SCRUB_BYTES_PER_S_MAX: f64 = 8e6;
-
-/// An overdue scrub verifies about this much before the thread checks for the next job.
-const SCRUB_BURST_BYTES: u64 = 16 << 20;
+/// It looks this often whether the readers of obsolete files have closed them.
+const RETIRED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A copy that has made progress is resumed with the same peer, until this many attempts made none.
 const RESUME_ATTEMPTS_MAX: u32 = 3;
@@ -82,32 +80,22 @@ impl Background {
         let hurry = checkpoints.hurry();
         let copying = Arc::new(AtomicBool::new(false));
         let is_copying = Arc::clone(&copying);
+        scrub::start(checkpoints.shared())?;
         thread::Builder::new().name("background".to_owned()).spawn(move || {
             enter_background();
             let mut warming = Warming::default();
             warming.resume(&checkpoints);
             // Remove files left by an earlier process.
             checkpoints.tidy_up();
-            let mut scrub = Scrub { part: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };
             // When the current build began, while it takes its steps.
             let mut build_began = None;
             loop {
-                scrub.catch_up(&checkpoints);
-                let wait = scrub.due.saturating_duration_since(Instant::now());
-                let job = match received.recv_timeout(wait) {
-                    Ok(job) => job,
-                    Err(RecvTimeoutError::Timeout) => {
-                        // Remove obsolete files that a backup has closed since. This cannot wait for
-                        // the next checkpoint, which a full disk may prevent.
-                        if checkpoints.has_retired_files() {
-                            checkpoints.tidy_up();
-                        }
-                        continue;
-                    }
-                    Err(RecvTimeoutError::Disconnected) => return,
-                };
+                let Some(job) = next_job(&received, &mut checkpoints) else { return };
                 match job {
                     Job::Build(build) => {
+                        if build_began.is_none() {
+                            checkpoints.report_missing_files();
+                        }
                         let began = build_began.take().unwrap_or_else(Instant::now);
                         let built = run(&mut checkpoints, &build, &reserve, began);
                         if built.as_ref().is_some_and(|it| it.is_partial()) {
@@ -179,54 +167,37 @@ impl Background {
     }
 }
 
+/// Waits for the next job, and looks after the files meanwhile. Returns `None` at the exit.
+fn next_job(jobs: &Receiver<Job>, checkpoints: &mut Checkpoints) -> Option<Job> {
+    loop {
+        let has_retired_files = checkpoints.has_retired_files();
+        let interval = if has_retired_files { RETIRED_CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL };
+        match jobs.recv_timeout(interval) {
+            Ok(job) => return Some(job),
+            Err(RecvTimeoutError::Timeout) => checkpoints.report_missing_files(),
+            Err(RecvTimeoutError::Disconnected) => return None,
+        }
+        // Remove obsolete files that a backup has closed since. This cannot wait for the next
+        // checkpoint, which a full disk may prevent.
+        if has_retired_files {
+            checkpoints.tidy_up();
+        }
+    }
+}
+
 /// Frees what a checkpoint has replaced, once all cores use it.
 fn free(layers: Vec<mvcc::ReplacedLayers>, checkpoints: &mut Checkpoints, reserve: &DiskReserve) {
     drop(layers);
+    // The next step of the build reuses the memory, and no file is obsolete yet.
+    if checkpoints.checkpoint().is_some_and(|checkpoint| checkpoint.is_partial()) {
+        return;
+    }
     // Return the freed pages to the kernel, because new versions would take seconds to reuse them.
     allocator::release_free_memory();
     // This removes the files that only the old checkpoint needs.
     checkpoints.tidy_up();
-    if let Some(checkpoint) = checkpoints.checkpoint()
-        && !checkpoint.is_partial()
-    {
+    if let Some(checkpoint) = checkpoints.checkpoint() {
         reserve.set_checkpoint(checkpoint);
-    }
-}
-
-struct Scrub {
-    /// Index of the last verified block or segment in the latest checkpoint.
-    part: usize,
-    due: Instant,
-}
-
-impl Scrub {
-    /// Verifies the parts that are due, so that jobs delay the scrub but do not slow it down. The
-    /// next checkpoint replaces a corrupt file, if possible before anything needs it.
-    fn catch_up(&mut self, checkpoints: &Checkpoints) {
-        let mut checked_bytes = 0;
-        // A small checkpoint has long pauses, which must not delay the scrub of a larger successor.
-        let pause_max = SCRUB_INTERVAL / 10;
-        while checked_bytes < SCRUB_BURST_BYTES && self.due <= Instant::now() {
-            let Some(checkpoint) = checkpoints.checkpoint().filter(|it| it.keys() > 0) else {
-                self.due = Instant::now() + pause_max;
-                return;
-            };
-            let contents = checkpoint.contents();
-            self.part = (self.part + 1) % contents.parts().count();
-            if self.part == 0 {
-                checkpoints.report_missing_files();
-            }
-            let part = Part::all(contents).nth(self.part).expect("in range");
-            let bytes = part.len_bytes();
-            let all_bytes = contents.len_bytes();
-            let mut pace = Throttle::new(ThrottleOverride::default());
-            if let Err(error) = part.check(checkpoint, &mut || pace.pause(0)) {
-                tracing::warn!(%error, "cannot read the checkpoint");
-            }
-            checked_bytes += bytes;
-            let share = SCRUB_INTERVAL.mul_f64(bytes as f64 / all_bytes as f64).min(pause_max);
-            self.due += share.max(Duration::from_secs_f64(bytes as f64 / SCRUB_BYTES_PER_S_MAX));
-        }
     }
 }
 
@@ -308,7 +279,6 @@ fn run(
     reserve: &DiskReserve,
     began: Instant,
 ) -> BuildResult {
-    checkpoints.report_missing_files();
     let built = match checkpoints.build(build) {
         // The disk is full. Release the reserve and retry.
         Err(error) if error.is_full() && reserve.release() => checkpoints.build(build),

@@ -44,7 +44,7 @@ impl LatestCheckpoint {
         published.unwrap_or_else(PoisonError::into_inner).complete()
     }
 
-    /// The checkpoint in memory, even if it is partial. For statistics.
+    /// The checkpoint in memory, even if it is partial.
     pub fn in_memory(&self) -> Option<Arc<Checkpoint>> {
         self.lock().found.as_ref().map(|found| Arc::clone(&found.checkpoint))
     }

@@ -54,6 +54,10 @@ impl Part {
         contents.all_blocks().map(Part::block).chain(contents.segments.iter().map(Part::segment))
     }
 
+    pub fn file(&self) -> FileId {
+        self.file
+    }
+
     pub fn len_bytes(&self) -> u64 {
         self.bytes.end - self.bytes.start
     }
@@ -96,6 +100,18 @@ impl Part {
         pause: &mut dyn FnMut(),
     ) -> Result<(), ReadError> {
         while self.next(checkpoint)?.is_some() {
+            pause();
+        }
+        Ok(())
+    }
+
+    /// Like [`Part::check`], for a caller that holds only the part's file. It reports nothing.
+    pub fn check_in(
+        mut self,
+        file: &dyn CheckpointFile,
+        pause: &mut dyn FnMut(),
+    ) -> Result<(), ReadError> {
+        while self.read(file)?.is_some() {
             pause();
         }
         Ok(())
