@@ -152,6 +152,7 @@ fn start_housekeeping() {
         loop {
             std::thread::sleep(Duration::from_secs(1));
             huge_pages.update();
+            allocator::release_spares();
             allocator::release_idle_memory();
             cored_metrics::count_descriptors();
         }

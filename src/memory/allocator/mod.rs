@@ -2,6 +2,7 @@
 //! searches and coalesces free lists for each, which took a seventh of a JSON request's CPU time.
 
 mod live;
+mod mapped;
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -12,12 +13,15 @@ use std::thread::Thread;
 use mimalloc::MiMalloc;
 
 pub(crate) use live::live_bytes;
+pub use mapped::release_spares;
+pub(crate) use mapped::set_limit;
 
 unsafe extern "C" {
     fn mi_malloc(size: usize) -> *mut u8;
     fn mi_malloc_small(size: usize) -> *mut u8;
     fn mi_malloc_aligned(size: usize, align: usize) -> *mut u8;
     fn mi_free(block: *mut u8);
+    fn mi_usable_size(block: *mut u8) -> usize;
     /// Any thread may call it at any time.
     safe fn mi_collect(force: bool);
 }
@@ -29,6 +33,7 @@ pub fn release_idle_memory() {
 
 /// Returns all free pages to the kernel, even those that are about to be used again.
 pub(crate) fn release_free_memory() {
+    release_spares();
     mi_collect(true);
 }
 
@@ -45,30 +50,6 @@ pub(crate) fn release_own_pages() {
     if IS_TIGHT.load(Relaxed) {
         release_idle_memory();
     }
-}
-
-/// mimalloc puts blocks of about this range of sizes into pages of 4 MiB, with separate pages for
-/// each thread and size class. It returns a page to the kernel only when all its blocks are free. A
-/// member with 45 MiB of live blocks thus kept 95 MiB.
-const LARGE_BYTES_MIN: usize = 80 << 10;
-const LARGE_BYTES_MAX: usize = 512 << 10;
-
-/// mimalloc maps a block with this alignment separately, and unmaps it when it is freed.
-const MAPPED_ALIGN: usize = 128 << 10;
-
-/// Up to this limit, large blocks are mapped separately. That costs system calls and page faults,
-/// and a larger member could exceed the kernel's default of 65,530 mappings.
-const SMALL_LIMIT_BYTES: u64 = 1 << 30;
-
-static MAPS_LARGE_BLOCKS: AtomicBool = AtomicBool::new(false);
-
-/// Adapts later allocations to the memory that the process can get.
-pub(crate) fn set_limit(limit_bytes: u64) {
-    MAPS_LARGE_BLOCKS.store(limit_bytes <= SMALL_LIMIT_BYTES, Relaxed);
-}
-
-fn is_mapped(size: usize) -> bool {
-    size > LARGE_BYTES_MIN && size <= LARGE_BYTES_MAX && MAPS_LARGE_BLOCKS.load(Relaxed)
 }
 
 /// Blocks up to this size, which is the most that `mi_malloc_small` accepts, do not count toward the
@@ -138,7 +119,9 @@ fn count(size: usize) {
 #[inline(never)]
 fn alloc_counted(size: usize, align: usize) -> *mut u8 {
     count(size);
-    let align = if is_mapped(size) { align.max(MAPPED_ALIGN) } else { align };
+    if mapped::is_wanted(size, align) {
+        return note_live(mapped::alloc(size), size as isize);
+    }
     // SAFETY: the functions accept any size, and the alignment is a power of two.
     let block = unsafe {
         if align <= align_of::<usize>() { mi_malloc(size) } else { mi_malloc_aligned(size, align) }
@@ -166,8 +149,20 @@ unsafe fn alloc_small(size: usize) -> *mut u8 {
 /// `block` comes from mimalloc, and is no longer used.
 #[inline(never)]
 unsafe fn free(block: *mut u8, size: usize) {
+    if size > mapped::BYTES_MIN {
+        // SAFETY: the caller upholds the same contract.
+        return unsafe { free_large(block, size) };
+    }
     // SAFETY: the caller upholds the same contract.
     live::add_then(-(size as isize), move || unsafe { mi_free(block) });
+}
+
+/// # Safety
+/// As for [`free`].
+#[inline(never)]
+unsafe fn free_large(block: *mut u8, size: usize) {
+    // SAFETY: the caller upholds the same contract.
+    live::add_then(-(size as isize), move || unsafe { mapped::free(block, size) });
 }
 
 /// mimalloc. Its crate passes every allocation to `mi_malloc_aligned`, which takes twice as long as
@@ -188,11 +183,15 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        count(layout.size());
-        let mut layout = layout;
-        if is_mapped(layout.size()) {
-            layout = layout.align_to(MAPPED_ALIGN).unwrap_or(layout);
+        if mapped::is_wanted(layout.size(), layout.align()) {
+            let block = alloc_counted(layout.size(), layout.align());
+            if !block.is_null() {
+                // SAFETY: the block has this size.
+                unsafe { block.write_bytes(0, layout.size()) };
+            }
+            return block;
         }
+        count(layout.size());
         // SAFETY: the caller upholds the same contract.
         note_live(unsafe { MiMalloc.alloc_zeroed(layout) }, layout.size() as isize)
     }
@@ -205,7 +204,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        if !is_mapped(size) {
+        if !mapped::is_wanted(size, layout.align()) {
             if size > UNCOUNTED_BYTES_MAX {
                 count(size);
             }
@@ -236,6 +235,26 @@ mod tests {
     static TURN: Mutex<()> = Mutex::new(());
 
     #[test]
+    fn a_freed_mapping_is_reused_for_another_size_and_zeroed_on_request() {
+        let _turn = TURN.lock();
+        set_limit(128 << 20);
+        release_free_memory();
+        let layout = |size| Layout::from_size_align(size, 1).expect("a valid layout");
+        let mut last = None;
+        for size in [300 << 10, 100 << 10, 512 << 10] {
+            // SAFETY: the size is not zero, and the block is used only within it until it is freed.
+            unsafe {
+                let block = Allocator.alloc_zeroed(layout(size));
+                assert!(last.replace(block).is_none_or(|last| last == block));
+                let bytes = std::slice::from_raw_parts_mut(block, size);
+                assert!(bytes.iter().all(|byte| *byte == 0));
+                bytes.fill(1);
+                Allocator.dealloc(block, layout(size));
+            }
+        }
+    }
+
+    #[test]
     fn live_bytes_are_exact_across_threads_that_have_exited() {
         let _turn = TURN.lock();
         set_limit(128 << 20);
@@ -263,7 +282,7 @@ mod tests {
         let _turn = TURN.lock();
         set_limit(128 << 20);
         let small = Layout::new::<[u8; 1000]>();
-        for size in [LARGE_BYTES_MIN + 1, 256 << 10, LARGE_BYTES_MAX] {
+        for size in [mapped::BYTES_MIN + 1, 256 << 10, mapped::BYTES_MAX] {
             let large = Layout::from_size_align(size, 1).expect("a valid layout");
             // SAFETY: no size is zero, all accesses are within initialized parts of the blocks, and
             // each block is freed once, with its layout.
@@ -275,7 +294,7 @@ mod tests {
                 let zeroed = Allocator.alloc_zeroed(large);
                 assert!(std::slice::from_raw_parts(zeroed, size).iter().all(|byte| *byte == 0));
                 for block in [grown, zeroed, Allocator.alloc(large)] {
-                    assert!(!block.is_null() && block.addr() % MAPPED_ALIGN == 0);
+                    assert!(!block.is_null() && block.addr() % mapped::ALIGN == 0);
                     Allocator.dealloc(block, large);
                 }
             }
