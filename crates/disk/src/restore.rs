@@ -163,7 +163,8 @@ fn write<E: From<Error>>(
         others: position.others,
         compacted,
         cuts,
-        term: None,
+        // Only the manifest's version with a term can hold a backup's deltas. Term 0 demands nothing.
+        term: if contents.deltas.is_empty() { None } else { Some(0) },
         control: control.into(),
         contents,
     };

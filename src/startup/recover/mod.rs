@@ -20,7 +20,6 @@ use cored_disk::sizing;
 use cored_disk::staging::Stage;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
-use cored_store::mvcc::Workers;
 use cored_store::mvcc::checkpoint::{Checkpoint, ValueSettings};
 use cored_wal::disk::direct::{DirectDisk, IoBackend};
 
@@ -104,9 +103,7 @@ impl StoredState {
         let mut settings = governor::value_settings(config.value_cache_bytes);
         settings.segment_bytes =
             settings.segment_bytes.min(disk_reserve::value_segment_bytes_max(data_dir.path()));
-        let cores = usize::from(config.cores);
-        settings.workers =
-            Workers { pool: Some(Arc::new(BuildThreads::new(cores))), threads: cores };
+        settings.workers = BuildThreads::for_member(config.cores, cored_os::memory_bytes());
         let mut began = Instant::now();
         let open = |data_dir: &DataDirectory| open_checkpoints(data_dir, &settings);
         let mut opened = open(&data_dir);

@@ -14,7 +14,7 @@ use cored_engine::replay::CheckpointState;
 use cored_store::format_version::Release;
 use cored_store::mvcc::build::{BulkBuild, MemorySink};
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointFile, CheckpointLoader, FileId, ValueSettings,
+    Checkpoint, CheckpointFile, CheckpointLoader, Delta, FileId, ValueSettings,
 };
 use cored_store::redo::Auth;
 use cored_store::types::{KeyRange, Revision};
@@ -211,6 +211,34 @@ fn a_backup_with_segments_is_restored_with_the_same_hash() {
     let segment = data_dir.join("member/checkpoint/000000000001.1.values");
     fs::write(&segment, vec![0; fs::read(&segment).expect("a segment").len()]).expect("written");
     assert_eq!(verify(&data_dir, None).expect_err("corrupt").code(), 19);
+}
+
+#[test]
+fn a_backup_with_deltas_is_restored_unless_they_are_impossible() {
+    let directory = temporary();
+    let path = directory.path().join("b");
+    let data_dir = directory.path().join("d");
+    let stream = cored_backup();
+    let write = |compacted| {
+        let mut manifest = Snapshot::decode(&stream).expect("valid").manifest;
+        let blocks = std::mem::take(&mut manifest.contents.blocks);
+        manifest.contents.deltas.push(Delta { blocks, compacted, index_bytes: u64::MAX });
+        manifest.term = Some(3);
+        let backup = stream_of(&manifest, load(&manifest, |_| stream.clone()));
+        fs::write(&path, with_checksum(backup)).expect("written");
+    };
+    write(COMPACTED.next());
+    assert!(status(&path).is_err());
+
+    write(COMPACTED);
+    let file = BackupFile::open(&path).expect("a backup");
+    restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
+    drop(file);
+    verify(&data_dir, None).expect("valid");
+    let (manifest, checkpoint) = found(&data_dir);
+    assert_eq!(manifest.contents.deltas[0].index_bytes, checkpoint.index_bytes());
+    fs::write(&path, with_checksum(stream_of(&manifest, checkpoint))).expect("written");
+    assert_eq!(status(&path).expect("valid").hash, HASH_KV);
 }
 
 #[test]

@@ -85,6 +85,9 @@ impl Snapshot {
             return Err(Error::Length { found, expected: bytes });
         }
         let Manifest { control, at, compacted, contents, .. } = manifest;
+        if contents.deltas.iter().any(|delta| delta.compacted > compacted) {
+            return Err(Error::Impossible("a delta is compacted further than its checkpoint"));
+        }
         let backup = Backup::of_control(&control, at, compacted)?;
         backup.check().map_err(Error::Impossible)?;
         let mapped: Arc<dyn CheckpointFile> = Arc::new(MappedFile(file.clone()));
@@ -132,6 +135,10 @@ impl Snapshot {
             row.offset = stored.offset;
         }
         self.checkpoint.check_values()?;
+        // Loading does not verify these sizes, and a false one could keep the member from starting.
+        for delta in &mut contents.deltas {
+            delta.index_bytes = delta.index_bytes.min(self.checkpoint.index_bytes());
+        }
         for row in contents.all_blocks_mut() {
             let block = Part::block(row).next(&self.checkpoint)?.unwrap_or_default();
             let stored = sink.block(&block)?;

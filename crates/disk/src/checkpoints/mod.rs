@@ -346,7 +346,7 @@ impl Checkpoints {
     /// If the result [is partial](Checkpoint::is_partial), nothing is published yet. The caller
     /// releases the old checkpoint, and repeats the call with the partial one in `build`.
     pub fn build(&mut self, build: &CheckpointBuild) -> Result<StoredCheckpoint, BuildError> {
-        self.settings.workers.threads = build.threads;
+        self.settings.workers.set_threads(build.threads);
         let built = self.build_next(build);
         // Also after a failure, so that a waiting peer requests another build.
         self.shared.set(self.latest.clone(), self.loading.is_some() && built.is_ok());
@@ -355,8 +355,6 @@ impl Checkpoints {
 
     fn build_next(&mut self, build: &CheckpointBuild) -> Result<StoredCheckpoint, BuildError> {
         assert!(self.corrupt.is_none(), "the build would lack the keys of the corrupt checkpoint");
-        // After a failure the next build starts over, unless `try_build` keeps the manifest.
-        let loading = self.loading.take().filter(|manifest| manifest.compacted == build.compacted);
         if self.is_replaced {
             probe("a build follows a copied checkpoint");
             return Err(BuildError::Replaced);
@@ -375,13 +373,12 @@ impl Checkpoints {
         let held = self.retired.values().filter_map(Weak::upgrade);
         let held_bytes: u64 = held.map(|file| file.len_bytes()).sum();
         let space_bytes = self.space_bytes()?.saturating_sub(held_bytes);
-        let found = match self.try_build(build, loading, space_bytes) {
+        let found = match self.try_build(build, space_bytes) {
             // Others use the disk too. Segments without a live value go even without cleaning.
             Err(error) if error.is_full() => {
                 self.copied.discard();
                 self.tidy_up();
-                let loading = self.loading.take();
-                self.try_build(build, loading, 0)
+                self.try_build(build, 0)
             }
             built => built,
         }?;
@@ -400,11 +397,10 @@ impl Checkpoints {
     fn try_build(
         &mut self,
         build: &CheckpointBuild,
-        loading: Option<Manifest>,
         space_bytes: u64,
     ) -> Result<StoredCheckpoint, BuildError> {
         let previous = build.checkpoint.as_deref();
-        let Some(manifest) = loading else {
+        let Some(manifest) = self.loading.take() else {
             probe_if(
                 "a build starts from a partial checkpoint",
                 previous.is_some_and(Checkpoint::is_partial),
@@ -421,7 +417,8 @@ impl Checkpoints {
         let loaded = self.load_step(&manifest, previous).map_err(read_back_error);
         let found = loaded.and_then(|checkpoint| self.end_step(&manifest, checkpoint));
         let found = found.inspect_err(|_| self.discard_or_warn(number));
-        // Only the manifest has found no room. Starting over could need room for the whole index.
+        // After a failure the next build starts over, unless only the manifest has found no room.
+        // Starting over could need room for the whole index. A later compaction then has to wait.
         if found.as_ref().map_or_else(BuildError::is_full, |it| it.checkpoint.is_partial()) {
             self.loading = Some(manifest);
         }

@@ -104,7 +104,8 @@ pub struct Manifest {
     pub cuts: Vec<Cut>,
     /// The entries up to the cuts were committed in this term or an earlier one, which can be later
     /// than the cuts' own. A member that starts from the checkpoint must be in at least this term
-    /// (R16). `None` if the cluster version does not allow the field, and in a restored state.
+    /// (R16). `None` if the cluster version does not allow the field. A restored state has none,
+    /// or 0.
     pub term: Option<u64>,
     /// Redo records: the membership, and the control records that, applied to an empty control
     /// state, rebuild the control state at the checkpoint's position.

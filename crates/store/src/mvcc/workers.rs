@@ -10,6 +10,9 @@ pub trait ThreadPool: fmt::Debug + Send + Sync {
     /// Calls `work` on the calling thread, and concurrently on up to `helpers` other threads. Returns
     /// once all calls have returned.
     fn run(&self, helpers: usize, work: &(dyn Fn() + Sync));
+
+    /// The most threads that may work together, including the calling one.
+    fn threads_max(&self) -> usize;
 }
 
 /// The threads that a checkpoint may use. The default is the calling thread alone.
@@ -28,6 +31,11 @@ impl Default for Workers {
 }
 
 impl Workers {
+    /// Uses this many threads from now on, or as many as the pool allows.
+    pub fn set_threads(&mut self, threads: usize) {
+        self.threads = self.pool.as_ref().map_or(threads, |pool| threads.min(pool.threads_max()));
+    }
+
     /// Calls `each` for all `tasks`, and returns the results in the same order.
     pub fn map<T: Sync, R: Send>(&self, tasks: &[T], each: impl Fn(&T) -> R + Sync) -> Vec<R> {
         let helpers = self.threads.min(tasks.len()).saturating_sub(1);

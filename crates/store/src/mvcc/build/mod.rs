@@ -227,7 +227,8 @@ impl<'a> Build<'a> {
     }
 
     /// Divides the previous checkpoint's blocks into tasks, so that the results of a batch take about
-    /// as much memory as a step of loading them. `size` is that of the result for one block.
+    /// as much memory as a step of loading them. `size` is that of the result for one block. Like a
+    /// step, a task includes all new keys in the range of a block, however many there are.
     fn tasks(&self, changes: &Changes<'_>, size: impl Fn(usize) -> u64) -> Vec<Range<usize>> {
         let ValueSettings { workers, block_bytes, step_bytes, .. } = self.settings;
         changes.index().tasks(0, *block_bytes, step_bytes / workers.batch_len() as u64, size)

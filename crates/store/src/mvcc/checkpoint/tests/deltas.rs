@@ -192,6 +192,10 @@ impl ThreadPool for ScopedThreads {
     fn run(&self, helpers: usize, work: &(dyn Fn() + Sync)) {
         std::thread::scope(|scope| (0..=helpers).for_each(|_| _ = scope.spawn(work)));
     }
+
+    fn threads_max(&self) -> usize {
+        usize::MAX
+    }
 }
 
 #[test]
