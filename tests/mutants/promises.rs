@@ -119,7 +119,7 @@ pub const FOLLOWING: &[Mutant] = &[
         name: "a standby takes an equal HashKV for the same history",
         rule: "follow",
         file: "crates/follow/src/import.rs",
-        replace: "const RECENT_REVISIONS: i64 = 100;",
+        replace: "const RECENT_REVISIONS: i64 = 16;",
         with: "const RECENT_REVISIONS: i64 = 0;",
     },
     Mutant {

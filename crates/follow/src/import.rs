@@ -19,8 +19,8 @@ use super::{Environment, Error};
 
 impl<E: Environment> Sink<()> for Replicator<'_, E> {
     /// The source sends these again after each reconnection, so they must be few: with etcd's default
-    /// request limit, their values have at most 150 MiB.
-    const RECENT_REVISIONS: i64 = 100;
+    /// request limit, their values have at most 24 MiB.
+    const RECENT_REVISIONS: i64 = 16;
 
     fn revision(&self) -> Revision {
         self.revision

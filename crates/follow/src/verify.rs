@@ -3,7 +3,7 @@
 //! A source that was rolled back, or an etcd that was restored, has its old identity, and can reach the
 //! same revision with the same last change. So each new feed makes two comparisons:
 //!
-//! 1. **The values that the last 100 revisions have written**, byte by byte, except for revisions that
+//! 1. **The values that the last 16 revisions have written**, byte by byte, except for revisions that
 //!    either side has compacted.
 //! 2. **`HashKV`**, which covers all versions, and which both sides maintain. Where the two hashes
 //!    cannot be compared, all keys are, byte by byte. The copy is not compacted to make the hashes
