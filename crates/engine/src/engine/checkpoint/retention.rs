@@ -10,8 +10,12 @@
 //! one and a half times it        any, if the latest checkpoint contains them
 //! ```
 //!
-//! The [plan](crate::memory::MemoryPlan) has room for twice that growth. The difference is for the
-//! entries that arrive between two checks.
+//! While a member copies a checkpoint, it is the one before the latest. Under saturation the limit is
+//! exceeded at every checkpoint, and the copy would otherwise have to outrun a single build.
+//!
+//! The [plan](crate::memory::MemoryPlan) has room for twice that growth. The entries after the
+//! checkpoint are bounded only by the write controller, so under saturation a lagging member can make
+//! them exceed that.
 
 use crate::engine::core::Core;
 
@@ -31,15 +35,18 @@ impl EntryRetention {
     /// evict what the latest checkpoint contains. Called on each Raft tick and after each checkpoint.
     pub fn enforce(&self, core: &mut Core) {
         core.order.lanes().set_entry_bytes(core.id, entry_bytes(core));
-        let due_bytes = if is_copied(core) { self.versions_bytes } else { self.due_bytes };
+        let is_copied = is_copied(core);
+        let due_bytes = if is_copied { self.versions_bytes } else { self.due_bytes };
         if core.order.lanes().entry_bytes() <= due_bytes.saturating_add(due_bytes / 2) {
             return;
         }
         for index in 0..core.lanes.len() {
             // A mutable access would make an unused lane active.
             let state = &core.lanes[index];
-            if state.released_index < state.checkpoint_index {
-                core.lanes[index].released_index = state.checkpoint_index;
+            let upto =
+                if is_copied { state.older_checkpoint_index } else { state.checkpoint_index };
+            if state.released_index < upto {
+                core.lanes[index].released_index = upto;
             }
         }
     }

@@ -54,6 +54,7 @@ pub fn swap(
     }
     core.publish_sealed_layers();
     for state in &mut core.lanes {
+        state.older_checkpoint_index = state.checkpoint_index;
         state.checkpoint_index = cuts[usize::from(state.lane().0)].index;
     }
     retention.enforce(core);

@@ -51,6 +51,8 @@ pub(in crate::engine) struct LaneState {
     pub replicated_index: u64,
     /// The latest checkpoint contains the entries up to this index.
     pub checkpoint_index: u64,
+    /// Likewise for the checkpoint before it.
+    pub older_checkpoint_index: u64,
     /// The entries up to this index may be evicted from memory even if a peer lacks them. At most
     /// `checkpoint_index`.
     pub released_index: u64,
@@ -76,6 +78,7 @@ impl LaneState {
             opened: Cut::default(),
             replicated_index: 0,
             checkpoint_index: 0,
+            older_checkpoint_index: 0,
             released_index: 0,
             newer_formats_index: 0,
             bytes_in_use: 0,
