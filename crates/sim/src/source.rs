@@ -137,7 +137,7 @@ impl Source {
                 let last = Revision(latest.0 - lost).max(self.compacted).max(Revision::FIRST);
                 let mut repeated = self.states.writes.split_off(&last.next());
                 self.states.truncate(last);
-                change_one_value(repeated.values_mut().flatten());
+                change_one_value(repeated.values_mut().flat_map(|writes| readable(writes)));
                 repeated.into_values().for_each(|writes| self.states.push(writes));
                 self.restarts += 1;
             }
@@ -337,6 +337,12 @@ impl Source {
             Err(Violation::new(format!("up to {last}, the standby has no history of its source")))
         }
     }
+}
+
+/// The last write of each key in one revision. No read can return an earlier one.
+fn readable(writes: &mut [Write]) -> Vec<&mut Write> {
+    let last: BTreeMap<_, _> = writes.iter_mut().map(|write| (write.key.clone(), write)).collect();
+    last.into_values().collect()
 }
 
 /// Changes the first value that is long enough, and keeps the CRC-32C of anything that contains it.
