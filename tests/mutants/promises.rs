@@ -118,9 +118,9 @@ pub const FOLLOWING: &[Mutant] = &[
     Mutant {
         name: "a standby takes an equal HashKV for the same history",
         rule: "follow",
-        file: "crates/follow/src/import.rs",
-        replace: "const RECENT_REVISIONS: i64 = 16;",
-        with: "const RECENT_REVISIONS: i64 = 0;",
+        file: "crates/follow/src/feed/mod.rs",
+        replace: "last.0 - K::RECENT_REVISIONS",
+        with: "last.0",
     },
     Mutant {
         name: "a standby keeps a limit that its source has removed",

@@ -12,7 +12,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, TryLockError};
 
-use super::{mi_free, mi_malloc_aligned, mi_usable_size};
+use super::ffi::{mi_free, mi_malloc_aligned, mi_usable_size};
 
 pub(super) const BYTES_MIN: usize = 80 << 10;
 pub(super) const BYTES_MAX: usize = 512 << 10;

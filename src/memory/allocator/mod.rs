@@ -1,6 +1,7 @@
 //! The server's allocator. It allocates and frees many buffers of a few KiB. glibc's allocator
 //! searches and coalesces free lists for each, which took a seventh of a JSON request's CPU time.
 
+mod ffi;
 mod live;
 mod mapped;
 
@@ -12,19 +13,10 @@ use std::thread::Thread;
 
 use mimalloc::MiMalloc;
 
+use ffi::{mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_malloc_small};
 pub(crate) use live::live_bytes;
 pub use mapped::release_spares;
 pub(crate) use mapped::set_limit;
-
-unsafe extern "C" {
-    fn mi_malloc(size: usize) -> *mut u8;
-    fn mi_malloc_small(size: usize) -> *mut u8;
-    fn mi_malloc_aligned(size: usize, align: usize) -> *mut u8;
-    fn mi_free(block: *mut u8);
-    fn mi_usable_size(block: *mut u8) -> usize;
-    /// Any thread may call it at any time.
-    safe fn mi_collect(force: bool);
-}
 
 /// Returns the memory that has been free for at least a second to the kernel.
 pub fn release_idle_memory() {

@@ -100,10 +100,7 @@ impl StoredState {
         allocator::set_limit(cored_os::memory_bytes());
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
         let corrupt = |failure: Failure| failure.in_cluster(has_others);
-        let mut settings = governor::value_settings(config.value_cache_bytes);
-        settings.segment_bytes =
-            settings.segment_bytes.min(disk_reserve::value_segment_bytes_max(data_dir.path()));
-        settings.workers = BuildThreads::for_member(config.cores, cored_os::memory_bytes());
+        let settings = value_settings(config, &data_dir);
         let mut began = Instant::now();
         let open = |data_dir: &DataDirectory| open_checkpoints(data_dir, &settings);
         let mut opened = open(&data_dir);
@@ -159,6 +156,14 @@ impl StoredState {
         let members = Arc::new(data_dir.members(config, &logs.recovery.start)?);
         Ok(StoredState { data_dir, checkpoints, logs, members, took: began.elapsed() })
     }
+}
+
+fn value_settings(config: &Config, data_dir: &DataDirectory) -> ValueSettings {
+    let mut settings = governor::value_settings(config.value_cache_bytes);
+    settings.segment_bytes =
+        settings.segment_bytes.min(disk_reserve::value_segment_bytes_max(data_dir.path()));
+    settings.workers = BuildThreads::for_member(config.cores, cored_os::memory_bytes());
+    settings
 }
 
 /// Loads the latest checkpoint, unless its index cannot fit in memory.

@@ -35,23 +35,21 @@ use crate::Error;
 use crate::sizing;
 
 pub mod latest;
+mod names;
 mod parts;
 mod reclaim;
 pub mod transfer;
 mod writer;
 
 use latest::LatestCheckpoint;
+use names::{MANIFEST, NEW, file_id, list, named};
+pub(crate) use names::{manifest_file, published};
 use parts::DirectFile;
 pub use parts::{Part, PartStream};
 pub(crate) use writer::CheckpointWriter;
 pub use writer::{Throttle, ThrottleOverride};
 
 pub const DIRECTORY: &str = "checkpoint";
-
-const MANIFEST: &str = "manifest";
-const BLOCKS: &str = "blocks";
-const VALUES: &str = ".values";
-const NEW: &str = "manifest.new";
 
 /// At startup, one thread loads the index for this many blocks, up to `LOADERS_MAX`. Their reads
 /// overlap, and verifying a block takes about as long as reading it.
@@ -580,14 +578,6 @@ fn read_back_error(error: ReadError) -> BuildError {
     }
 }
 
-fn named(path: &Path, number: u64, kind: &str) -> PathBuf {
-    path.join(format!("{number:012}.{kind}"))
-}
-
-pub(crate) fn manifest_file(path: &Path, number: u64) -> PathBuf {
-    named(path, number, MANIFEST)
-}
-
 pub(crate) fn read_manifest(fs: &dyn FileSystem, path: &Path) -> Result<Manifest, Error> {
     use ManifestError::{Newer, Older};
     let bytes = fs.read(path).map_err(Error::directory(path))?;
@@ -597,35 +587,6 @@ pub(crate) fn read_manifest(fs: &dyn FileSystem, path: &Path) -> Result<Manifest
         Older { found } => Error::OlderRelease { path, what: format!("the format {found}") },
         error => Error::Checkpoint { path, why: error.to_string() },
     })
-}
-
-/// Lists the numbers of all published checkpoints.
-pub(crate) fn published(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<u64>> {
-    let mut found = list(fs, path)?;
-    found.retain(|(_, kind)| kind == MANIFEST);
-    found.sort_unstable();
-    Ok(found.into_iter().map(|(number, _)| number).collect())
-}
-
-/// Lists the number and extension of every checkpoint file. A missing directory counts as empty.
-fn list(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<(u64, String)>> {
-    let parse = |name: &String| {
-        let (number, kind) = name.split_once('.')?;
-        let number = number.parse().ok()?;
-        let is_ours = [MANIFEST, NEW].contains(&kind) || file_id(number, kind).is_some();
-        is_ours.then(|| (number, kind.to_owned()))
-    };
-    match fs.list(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        names => Ok(names?.iter().filter_map(parse).collect()),
-    }
-}
-
-/// Parses the name of a file of blocks or of a segment.
-fn file_id(checkpoint: u64, kind: &str) -> Option<FileId> {
-    let segment =
-        if kind == BLOCKS { None } else { Some(kind.strip_suffix(VALUES)?.parse().ok()?) };
-    Some(FileId { checkpoint, segment })
 }
 
 fn failed_in(path: &Path) -> impl FnOnce(io::Error) -> BuildError + use<> {

@@ -39,8 +39,9 @@ impl Workers {
     /// Calls `each` for all `tasks`, and returns the results in the same order.
     pub fn map<T: Sync, R: Send>(&self, tasks: &[T], each: impl Fn(&T) -> R + Sync) -> Vec<R> {
         let helpers = self.threads.min(tasks.len()).saturating_sub(1);
-        let Some(pool) = self.pool.as_ref().filter(|_| helpers > 0) else {
-            return tasks.iter().map(each).collect();
+        let pool = match &self.pool {
+            Some(pool) if helpers > 0 => pool,
+            _ => return tasks.iter().map(each).collect(),
         };
         let next = AtomicUsize::new(0);
         let results = Mutex::new(Vec::with_capacity(tasks.len()));

@@ -10,6 +10,7 @@ use cored_store::mvcc::Store;
 use cored_store::redo::{self, Configuration, Control};
 use cored_store::types::{LeaseId, Revision};
 
+use super::names::{BLOCKS, VALUES};
 use super::*;
 use crate::file_system::OsFileSystem;
 use crate::files::FILE_MODE;

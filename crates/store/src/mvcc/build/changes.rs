@@ -79,8 +79,15 @@ impl<'a> Changes<'a> {
         compacted: Revision,
         settings: &'a ValueSettings,
     ) -> Changes<'a> {
-        let (blocks, written, moved) = Default::default();
-        Changes { previous, layers, compacted, settings, blocks, written, moved }
+        Changes {
+            previous,
+            layers,
+            compacted,
+            settings,
+            blocks: Vec::new(),
+            written: Vec::new(),
+            moved: Vec::new(),
+        }
     }
 
     /// Writes the values that now belong in segments, in revision order, and returns their count
@@ -181,6 +188,7 @@ impl<'a> Changes<'a> {
     /// Measures the layers' versions in the key range of `blocks`, and lists the values to write.
     fn survey(&self, blocks: &Range<usize>, stores_old_values: bool) -> Survey<'a> {
         let index = self.index();
+        let previous = if index.rows.is_empty() { None } else { self.previous };
         let mut survey = Survey::default();
         let mut keys = self.new_keys(blocks);
         for block in blocks.start..blocks.end.max(1) {
@@ -190,7 +198,6 @@ impl<'a> Changes<'a> {
             let (_, end) = index.bounds(&(block..block + 1));
             while keys.key_before(end).is_some() {
                 let key = keys.next().expect("the key was just peeked");
-                let previous = self.previous.filter(|_| !index.rows.is_empty());
                 let superseded = previous.and_then(|it| it.latest_in(block, key.key()));
                 self.survey_key(&mut survey, superseded, key, stores_old_values);
             }

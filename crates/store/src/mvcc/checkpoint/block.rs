@@ -18,16 +18,10 @@ use rkyv::{Archive, Serialize};
 use super::super::search::{common_prefix_len, hint};
 use super::super::value::Value;
 use super::super::version::{VersionId, VersionRef};
+use super::entry::{FIRST, LEASED, STORED, TOMBSTONE, entry_len, split_key};
 use super::files::CorruptionKind;
 use super::row::{BlockRef, BlockStats};
 use crate::types::{LeaseId, Revision};
-
-// Bits in an entry's flags byte.
-const TOMBSTONE: u8 = 1;
-/// The version created its key. It need not be the key's first version in the block.
-const FIRST: u8 = 2;
-const LEASED: u8 = 4;
-const STORED: u8 = 8;
 
 /// Upper bound on a version's size in a block, excluding its key and value: its elements of
 /// `places` (16) and `order` (4), the flags (1), and create revision, version count and lease
@@ -130,61 +124,6 @@ pub(super) fn block_len(heap_bytes: usize, keys: usize, versions: usize) -> usiz
     heap_bytes + key_bytes + VERSION_COLUMN_BYTES * versions + size_of::<ArchivedBlock>()
 }
 
-/// What a block's descriptor needs to know about a valid entry that starts with a key.
-pub(super) struct EntrySummary<'a> {
-    pub(super) key: &'a [u8],
-    pub(super) is_live: bool,
-    pub(super) is_leased: bool,
-    pub(super) value: Value<'a>,
-}
-
-impl<'a> EntrySummary<'a> {
-    #[inline(always)]
-    pub(super) fn of(entry: &'a [u8]) -> EntrySummary<'a> {
-        let (key, rest) = split_key(entry).expect("verified");
-        let flags = rest[0];
-        let rest = &rest[header_len(flags)..];
-        let value = match flags & STORED {
-            0 => Value::Loaded(rest),
-            _ => Value::Stored(rest.try_into().expect("verified")),
-        };
-        EntrySummary { key, is_live: flags & TOMBSTONE == 0, is_leased: flags & LEASED != 0, value }
-    }
-}
-
-/// The size of an entry between its key and its value.
-#[inline]
-fn header_len(flags: u8) -> usize {
-    let counts_len = if flags & (FIRST | TOMBSTONE) == 0 { 16 } else { 0 };
-    let lease_len = if flags & LEASED == 0 { 0 } else { 8 };
-    1 + counts_len + lease_len
-}
-
-#[inline]
-fn flags_of(version: &VersionRef<'_>) -> u8 {
-    let tombstone = version.is_tombstone();
-    let first = version.version == 1 && version.create == version.modified;
-    let leased = version.lease.is_some() && !tombstone;
-    let stored = matches!(version.value, Value::Stored(_));
-    let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-    flag(tombstone, TOMBSTONE) | flag(first, FIRST) | flag(leased, LEASED) | flag(stored, STORED)
-}
-
-/// The bytes of a value in its entry.
-#[inline]
-fn entry_value<'a>(value: &'a Value<'_>) -> &'a [u8] {
-    match value {
-        Value::Loaded(bytes) => bytes,
-        Value::Stored(place) => place,
-    }
-}
-
-/// The size of a version's entry, except for the key.
-#[inline]
-pub(super) fn entry_len(version: &VersionRef<'_>) -> usize {
-    header_len(flags_of(version)) + entry_value(&version.value).len()
-}
-
 /// The size of a version in a block on disk, if it is the only one of its key there.
 pub(in crate::mvcc) fn row_bytes(version: &VersionRef<'_>) -> u64 {
     let key_bytes = KEY_COLUMN_BYTES + size_of::<u32>() + version.key.len();
@@ -193,27 +132,6 @@ pub(in crate::mvcc) fn row_bytes(version: &VersionRef<'_>) -> u64 {
 
 pub(in crate::mvcc) fn tops(hints: &[u32]) -> Vec<u32> {
     hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]).collect()
-}
-
-/// Appends the length-prefixed key that starts the entry of a key's first version.
-pub(in crate::mvcc) fn push_key(key: &[u8], heap: &mut Vec<u8>) {
-    let len = u32::try_from(key.len()).expect("keys are bounded by the request size");
-    heap.extend_from_slice(&len.to_le_bytes());
-    heap.extend_from_slice(key);
-}
-
-/// Appends a version's entry, except for the key.
-pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>) {
-    let flags = flags_of(version);
-    heap.push(flags);
-    if flags & (FIRST | TOMBSTONE) == 0 {
-        heap.extend_from_slice(&version.create.0.to_le_bytes());
-        heap.extend_from_slice(&version.version.to_le_bytes());
-    }
-    if flags & LEASED != 0 {
-        heap.extend_from_slice(&version.lease.0.to_le_bytes());
-    }
-    heap.extend_from_slice(entry_value(&version.value));
 }
 
 /// Reads a block in place.
@@ -618,13 +536,6 @@ impl<'a> BlockView<'a> {
         }
         Some(true)
     }
-}
-
-/// Splits the entry of a first version into the key and the rest.
-#[inline]
-pub(in crate::mvcc) fn split_key(entry: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (len, rest) = entry.split_first_chunk()?;
-    rest.split_at_checked(u32::from_le_bytes(*len) as usize)
 }
 
 #[inline]

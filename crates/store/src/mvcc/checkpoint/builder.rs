@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use super::super::version::VersionRef;
 use super::super::workers::Workers;
-use super::block::{Continuation, KEY_COLUMN_BYTES, VERSION_COLUMN_BYTES, entry_len};
+use super::block::{Continuation, KEY_COLUMN_BYTES, VERSION_COLUMN_BYTES};
+use super::entry::entry_len;
 use super::loaded::{LoadedBlock, LoadedView};
 use super::open_block::{OpenBlock, Source};
 use super::row::BlockRef;

@@ -12,9 +12,8 @@ use bytes::Bytes;
 use super::super::search::partition_point;
 use super::super::value::{Place, Value};
 use super::super::version::{VersionId, VersionRef};
-use super::block::{
-    BlockView, EntrySummary, SegmentUse, ValidArchive, VersionPlace, push_key, push_version,
-};
+use super::block::{BlockView, SegmentUse, ValidArchive, VersionPlace};
+use super::entry::{EntrySummary, push_key, push_version};
 use super::packed::PackedHistory;
 use crate::types::Revision;
 

@@ -20,6 +20,7 @@ mod block;
 mod builder;
 mod cursor;
 mod deltas;
+mod entry;
 mod files;
 mod history;
 mod loaded;
@@ -29,6 +30,7 @@ mod open_block;
 mod packed;
 mod possible;
 mod row;
+mod settings;
 mod steps;
 mod table;
 #[cfg(test)]
@@ -42,8 +44,9 @@ pub use files::{
     read as read_file,
 };
 pub use history::{History, HistoryMerge};
-pub use open::{CheckpointLoader, Contents, ValueSettings};
+pub use open::{CheckpointLoader, Contents};
 pub use row::{BlockRef, LongKey};
+pub use settings::ValueSettings;
 pub use values::{Readahead, ValueReader};
 
 pub(super) use block::{SegmentUse, row_bytes};

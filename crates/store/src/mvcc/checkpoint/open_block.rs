@@ -19,10 +19,10 @@ use super::super::search::{common_prefix_len, hint, partition_point};
 use super::super::value::{Place, Value};
 use super::super::version::VersionRef;
 use super::block::{
-    Block, BlockView, Continuation, EntrySummary, KEY_COLUMN_BYTES, SegmentUse,
-    VERSION_COLUMN_BYTES, VersionPlace, block_len, entry_len, push_key, push_version, split_key,
-    tops,
+    Block, BlockView, Continuation, KEY_COLUMN_BYTES, SegmentUse, VERSION_COLUMN_BYTES,
+    VersionPlace, block_len, tops,
 };
+use super::entry::{EntrySummary, entry_len, push_key, push_version, split_key};
 use super::loaded::{LoadedBlock, LoadedView};
 use super::packed::{OldVersion, PackedHistory};
 use super::row::{BlockRef, BlockStats};
@@ -279,7 +279,8 @@ impl OpenBlock {
                 };
                 // See `BlockStats::supersede`.
                 let after_first = Revision(versions[0].modified).next();
-                let superseded = next.filter(|_| starts_live).unwrap_or(after_first);
+                let superseded =
+                    if starts_live { next.unwrap_or(after_first) } else { after_first };
                 let garbage_from = &mut summary.stats.garbage_from;
                 *garbage_from = superseded.max(after_first).min(*garbage_from);
             }
