@@ -349,7 +349,10 @@ impl World {
             return Ok(());
         }
         let at = self.random.index(cores.len());
-        if self.paused.contains(&(member, at)) {
+        // A core with throttled writes wakes by its own timer. Another core may have granted their
+        // bytes just before that fires.
+        let has_timer = cores[at].engine.turn_due_ms() < u64::MAX;
+        if has_timer || self.paused.contains(&(member, at)) {
             return Ok(());
         }
         let Core { who, engine, fx, phase, .. } = &mut cores[at];
