@@ -36,7 +36,7 @@ use crate::engine::turn::Effects;
 use crate::order::Role;
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 use digests::PeerDigests;
-use stop_notices::{StopNotices, is_stop_notice};
+use stop_notices::{StopNotices, is_stop_notice, send_notice};
 use timeouts::RequestTimeouts;
 
 /// This core's view of the leader, and the state of requests waiting for the leader or for a
@@ -245,8 +245,10 @@ impl Forwarding {
             return None;
         }
         if is_stop_notice(id) {
-            if let Some(notices) = &mut self.stop_notices {
-                notices.on_reply(id, &reply);
+            if let Some(notices) = &mut self.stop_notices
+                && let Some(member) = notices.on_reply(id, &reply)
+            {
+                send_notice(member, requester, fx);
             }
             return None;
         }

@@ -6,6 +6,10 @@
 //! has forwarded. Once all acknowledgements are in, the stopping member has therefore received and
 //! rejected every forwarded request.
 //!
+//! The last rejections may still be on their way, and a peer that learns of the exit first would
+//! report an unknown outcome. So each notice is sent a second time. That one follows the rejections,
+//! and its acknowledgements show that they have arrived.
+//!
 //! A stop notice is a forwarded request whose ID has the [`STOP_NOTICE`] bit set. The request
 //! itself, a `ReadIndex`, is only a placeholder.
 
@@ -22,6 +26,10 @@ pub fn is_stop_notice(id: RequestId) -> bool {
     id.number & STOP_NOTICE != 0
 }
 
+pub fn send_notice(to: u64, requester: RemoteOrigin, fx: &mut Effects) {
+    fx.peers.push((to, PeerMessage::Forward { requester, request: Request::ReadIndex }));
+}
+
 pub struct StopNotices {
     unacknowledged: BTreeMap<RequestId, StopNotice>,
     deadline_ms: u64,
@@ -32,6 +40,8 @@ struct StopNotice {
     /// The number of the peer's cores that have not acknowledged yet. `None` until the first
     /// acknowledgement, which carries the peer's core count.
     missing: Option<i64>,
+    /// Whether it has been sent for the second time.
+    is_repeated: bool,
 }
 
 impl StopNotices {
@@ -40,9 +50,8 @@ impl StopNotices {
         for (count, to) in (0..).zip(core.members.others()) {
             let permit = core.control.auth.permit();
             let id = RequestId::new(STOP_NOTICE | count, permit);
-            unacknowledged.insert(id, StopNotice { to, missing: None });
-            let requester = RemoteOrigin { session, core: core.id, id };
-            fx.peers.push((to, PeerMessage::Forward { requester, request: Request::ReadIndex }));
+            unacknowledged.insert(id, StopNotice { to, missing: None, is_repeated: false });
+            send_notice(to, RemoteOrigin { session, core: core.id, id }, fx);
         }
         StopNotices { unacknowledged, deadline_ms: core.now_ms() + core.timeouts.stop_notice_ms }
     }
@@ -53,15 +62,22 @@ impl StopNotices {
         Reply { revision: Revision(core.core_count.into()), body: ReplyBody::Done }
     }
 
-    pub fn on_reply(&mut self, id: RequestId, reply: &Result<Reply, Error>) {
-        let Some(notice) = self.unacknowledged.get_mut(&id) else { return };
-        let Ok(reply) = reply else { return };
-        let Revision(cores) = reply.revision;
+    /// Returns the member to which the notice `id` must now be sent for the second time, if any.
+    pub fn on_reply(&mut self, id: RequestId, reply: &Result<Reply, Error>) -> Option<u64> {
+        let notice = self.unacknowledged.get_mut(&id)?;
+        let Revision(cores) = reply.as_ref().ok()?.revision;
         let missing = notice.missing.get_or_insert(cores);
         *missing -= 1;
-        if *missing <= 0 {
-            self.unacknowledged.remove(&id);
+        if *missing > 0 {
+            return None;
         }
+        if notice.is_repeated {
+            self.unacknowledged.remove(&id);
+            return None;
+        }
+        notice.missing = None;
+        notice.is_repeated = true;
+        Some(notice.to)
     }
 
     pub fn member_gone(&mut self, member: u64) {
@@ -79,19 +95,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_may_exit_once_every_core_of_every_peer_has_acknowledged() {
+    fn a_member_may_exit_once_every_core_of_every_peer_has_acknowledged_twice() {
         let id = |count| RequestId::of_member(STOP_NOTICE | count);
-        let notice = |to| StopNotice { to, missing: None };
+        let notice = |to| StopNotice { to, missing: None, is_repeated: false };
         let unacknowledged = [(id(0), notice(2)), (id(1), notice(3)), (id(2), notice(4))].into();
         let mut notices = StopNotices { unacknowledged, deadline_ms: 1100 };
         let of_cores = |cores| Ok(Reply { revision: Revision(cores), body: ReplyBody::Done });
         notices.on_reply(id(0), &of_cores(3));
-        notices.on_reply(id(1), &of_cores(1));
+        assert_eq!(notices.on_reply(id(1), &of_cores(1)), Some(3));
+        assert_eq!(notices.on_reply(id(1), &of_cores(1)), None);
         notices.on_reply(id(0), &of_cores(3));
         notices.member_gone(4);
         assert!(!notices.have_replies(101), "a core of member 2 has not acknowledged");
         assert!(notices.have_replies(1100), "the wait times out");
-        notices.on_reply(id(0), &of_cores(3));
+        assert_eq!(notices.on_reply(id(0), &of_cores(3)), Some(2));
+        for _ in 0..3 {
+            assert!(!notices.have_replies(101), "member 2 may still lack a rejection");
+            notices.on_reply(id(0), &of_cores(3));
+        }
         assert!(notices.have_replies(101));
     }
 }
