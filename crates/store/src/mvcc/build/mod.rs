@@ -168,10 +168,12 @@ impl<'a> Build<'a> {
             || deltas.len() >= DELTAS_MAX
             || self.cleaning.defragments_through.is_some()
             || !self.has_ample_space();
-        // On a full disk, a delta lets deletions and compactions free the logs and the segments.
+        // If a disk fills up suddenly, the blocks that earlier deltas have changed may not fit. Another
+        // delta then lets deletions and compactions free the logs and the segments. A first delta
+        // would only take the room that the disk's reserve has kept for writing the blocks.
         let new_delta_bytes: u64 = changes.blocks.iter().map(|change| change.delta_bytes).sum();
         let fits = rewritten_bytes <= self.cleaning.space_bytes.max(new_delta_bytes);
-        !(is_due && fits)
+        !is_due || (!fits && !deltas.is_empty())
     }
 
     fn write_delta<S: Sink>(&self, sink: &mut S, changes: &Changes<'_>) -> Result<Delta, S::Error> {

@@ -119,7 +119,7 @@ fn a_defragmentation_a_corrupt_file_and_an_older_format_end_the_deltas() {
 }
 
 #[test]
-fn a_disk_without_room_for_the_blocks_takes_a_delta() {
+fn a_disk_without_room_for_the_blocks_takes_another_delta() {
     let mut member = Member::new();
     let block_bytes = member.scatter(0).block_bytes();
     member.checkpoints.cleaning.space_bytes = block_bytes / 2;
@@ -127,6 +127,8 @@ fn a_disk_without_room_for_the_blocks_takes_a_delta() {
     // With little more room than that, it is better not to let them accumulate.
     member.checkpoints.cleaning.space_bytes = block_bytes * 3 / 2;
     assert_eq!(deltas(&member.scatter(2)), 0);
+    member.checkpoints.cleaning.space_bytes = block_bytes / 2;
+    assert_eq!(deltas(&member.scatter(3)), 0, "a full disk gets no first delta");
 }
 
 #[test]
