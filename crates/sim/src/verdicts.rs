@@ -129,8 +129,11 @@ impl Window<'_> {
                 ReplyBody::Ttls(ttls_s),
             ) => {
                 let mut renewed = ids.iter().zip(ttls_s).filter(|(_, ttl_s)| **ttl_s > 0);
+                // The record that has removed its keys may be queued behind a large revision, and not be
+                // logged yet. Rejecting a renewal needs no permission.
+                let renews_none = ttls_s.iter().all(|ttl_s| *ttl_s == 0);
                 renewed.all(|(id, ttl_s)| self.allows_renewal(*id, *ttl_s, *revision))
-                    && self.may_pass_search()
+                    && (renews_none || self.may_pass_search())
             }
             (Request::CheckLeaseKeys { .. } | Request::CheckedKeepAlive { .. }, _) => {
                 self.may_pass_search()
