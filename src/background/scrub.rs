@@ -52,11 +52,8 @@ fn check_next(latest: &LatestCheckpoint, number: &mut usize) -> Option<Duration>
     let mut pace = Throttle::new(ThrottleOverride::default());
     if let Err(error) = part.check_in(&*file, &mut || pace.pause(0)) {
         tracing::warn!(%error, "cannot read the checkpoint");
-        if let ReadError::Corrupt(corruption) = error
-            && let Some(checkpoint) = latest.in_memory()
-            && checkpoint.files().contains_key(&corruption.file)
-        {
-            checkpoint.report_faulty(corruption.file);
+        if let ReadError::Corrupt(corruption) = error {
+            latest.report_faulty(corruption.file);
         }
     }
     Some(share.max(Duration::from_secs_f64(bytes / BYTES_PER_S_MAX)))

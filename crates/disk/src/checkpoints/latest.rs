@@ -3,7 +3,7 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use cored_store::mvcc::checkpoint::Checkpoint;
+use cored_store::mvcc::checkpoint::{Checkpoint, FileId};
 
 use super::StoredCheckpoint;
 
@@ -29,6 +29,11 @@ impl Published {
 impl LatestCheckpoint {
     pub fn set(&self, found: Option<StoredCheckpoint>, is_loading: bool) {
         let mut published = self.lock();
+        if let (Some(old), Some(new)) = (&published.found, &found)
+            && !Arc::ptr_eq(&old.checkpoint, &new.checkpoint)
+        {
+            new.checkpoint.inherit_faults(&old.checkpoint);
+        }
         *published = Published { found, builds: published.builds + 1, is_loading };
         self.0.1.notify_all();
     }
@@ -47,6 +52,16 @@ impl LatestCheckpoint {
     /// The checkpoint in memory, even if it is partial.
     pub fn in_memory(&self) -> Option<Arc<Checkpoint>> {
         self.lock().found.as_ref().map(|found| Arc::clone(&found.checkpoint))
+    }
+
+    /// Reports a corrupt file to the latest checkpoint, if that still uses it. A build that is running
+    /// passes the report on to its result.
+    pub fn report_faulty(&self, file: FileId) {
+        if let Some(found) = &self.lock().found
+            && found.checkpoint.files().contains_key(&file)
+        {
+            found.checkpoint.report_faulty(file);
+        }
     }
 
     pub(super) fn builds(&self) -> u64 {

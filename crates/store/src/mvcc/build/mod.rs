@@ -107,6 +107,7 @@ impl<'a> Build<'a> {
         let mut emptied = BTreeSet::new();
         let mut contents = Contents::default();
         if let Some(previous) = self.previous {
+            previous.begin_repair();
             emptied = previous.files_to_empty(added, self.cleaning);
             let segments = emptied.iter().filter_map(|file| file.segment).collect();
             changes.add_moved(writer.move_values(sink, previous, &segments, self.compacted)?);

@@ -304,14 +304,10 @@ impl<'a> CheckpointLoader<'a> {
             live += u64::from(row.live);
             live_before.push(live);
         }
-        let faults = Faults::inherit(previous, &files);
-        for corruption in lost {
-            faults.add_lost(corruption);
-        }
         // The blocks from which a compaction at `at` would remove nothing. Such a compaction
         // removes all tombstones below `at`, so every tombstone in these blocks is at `at`.
         let compacted = rows.iter().filter(|row| row.garbage_from > at);
-        Ok(Checkpoint {
+        let checkpoint = Checkpoint {
             at,
             latest: at,
             partial: None,
@@ -324,7 +320,7 @@ impl<'a> CheckpointLoader<'a> {
             index_bytes,
             live_key_bytes: loaded.iter().map(|block| block.live_key_bytes).sum(),
             last_deleted_bytes: compacted.map(BlockRef::deleted_bytes).sum(),
-            faults,
+            faults: Faults::default(),
             is_defragmentation_requested: false.into(),
             settings: settings.clone(),
             contents,
@@ -332,7 +328,14 @@ impl<'a> CheckpointLoader<'a> {
             loaded,
             segments,
             files,
-        })
+        };
+        if let Some(previous) = previous {
+            checkpoint.inherit_faults(previous);
+        }
+        for corruption in lost {
+            checkpoint.faults.add_lost(corruption);
+        }
+        Ok(checkpoint)
     }
 }
 

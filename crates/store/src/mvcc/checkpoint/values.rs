@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
@@ -17,9 +17,7 @@ use super::super::stored_value::{StoredValue, ValueId};
 use super::super::value::Place;
 use super::super::version::VersionRef;
 use super::block::SegmentUse;
-use super::files::{
-    self, CheckpointFile, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef,
-};
+use super::files::{self, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef};
 use super::{Checkpoint, VersionAt};
 use crate::probe::visit_entries;
 use crate::types::Revision;
@@ -104,9 +102,9 @@ pub(in crate::mvcc) struct StoredVersion<'a> {
 pub(super) struct Faults {
     /// The first value that could not be read.
     pub(super) bad_value: OnceLock<Corruption>,
-    /// Whether a new checkpoint has been requested, to replace the faulty files. The new checkpoint
-    /// starts without the request even if some faulty files remain, because an immediate retry
-    /// would repair nothing more.
+    /// Whether a new checkpoint has been requested, to replace the faulty files. A build clears this
+    /// when it starts, even if some faulty files will remain, because an immediate retry would repair
+    /// nothing more. A request that is made during a build thus needs another one.
     needs_repair: AtomicBool,
     repairs: Mutex<Repairs>,
 }
@@ -128,34 +126,6 @@ struct SuppliedValue {
 }
 
 impl Faults {
-    /// The initial faults of a new checkpoint: those of `previous` whose files are still in
-    /// `files`.
-    pub(super) fn inherit(
-        previous: Option<&Checkpoint>,
-        files: &BTreeMap<FileId, Arc<dyn CheckpointFile>>,
-    ) -> Faults {
-        let faults = Faults::default();
-        let Some(previous) = previous else { return faults };
-        let remains = |file: &FileId| files.contains_key(file);
-        let old = previous.faults.lock();
-        let mut new = faults.lock();
-        new.faulty.extend(old.faulty.iter().filter(|file| remains(file)));
-        let supplied = old.supplied.iter().filter(|(_, value)| remains(&value.file));
-        new.supplied.extend(supplied.map(|(id, value)| (*id, value.clone())));
-        new.bad_values.extend(old.bad_values.iter().filter(|(file, _)| remains(file)));
-        if let Some(fault) = new.bad_values.values().next() {
-            faults.bad_value.get_or_init(|| *fault);
-        }
-        drop(new);
-        // A repair request is normally dropped here, because the build has just handled it. But if
-        // `previous` is partial, the request was made after the build had written its files, so it
-        // needs another build.
-        if previous.is_partial() && previous.needs_repair() {
-            faults.needs_repair.store(true, Relaxed);
-        }
-        faults
-    }
-
     /// Records that a value cannot be read.
     pub(super) fn add_lost(&self, corruption: Corruption) {
         let mut repairs = self.lock();
@@ -412,6 +382,29 @@ impl Checkpoint {
 
     pub fn needs_repair(&self) -> bool {
         self.faults.needs_repair.load(Relaxed)
+    }
+
+    /// Called by a build before it reads the [faulty files](Checkpoint::faulty_files).
+    pub(in crate::mvcc) fn begin_repair(&self) {
+        self.faults.needs_repair.store(false, Relaxed);
+    }
+
+    /// Adds the faults of `previous` whose files this checkpoint still uses. Faults are reported to
+    /// `previous` until this checkpoint has replaced it, so the call must be repeated then.
+    pub fn inherit_faults(&self, previous: &Checkpoint) {
+        let remains = |file: &FileId| self.files.contains_key(file);
+        let old = previous.faults.lock();
+        let mut new = self.faults.lock();
+        new.faulty.extend(old.faulty.iter().filter(|file| remains(file)));
+        let supplied = old.supplied.iter().filter(|(_, value)| remains(&value.file));
+        new.supplied.extend(supplied.map(|(id, value)| (*id, value.clone())));
+        new.bad_values.extend(old.bad_values.iter().filter(|(file, _)| remains(file)));
+        if let Some(fault) = new.bad_values.values().next() {
+            self.faults.bad_value.get_or_init(|| *fault);
+        }
+        if previous.needs_repair() && !new.faulty.is_empty() {
+            self.request_repair();
+        }
     }
 
     pub fn faulty_files(&self) -> BTreeSet<FileId> {

@@ -119,6 +119,18 @@ fn a_defragmentation_a_corrupt_file_and_an_older_format_end_the_deltas() {
 }
 
 #[test]
+fn corruption_that_is_found_during_a_build_is_repaired_by_the_next() {
+    let mut member = Member::new();
+    let before = Arc::clone(member.checkpoints.checkpoint().expect("built"));
+    let built = member.scatter(0);
+    before.report_faulty(before.blocks()[0].file_id());
+    built.inherit_faults(&before);
+    assert!(deltas(&built) == 1 && built.needs_repair());
+    let repaired = member.write(0..0, 0..0);
+    assert!(repaired.faulty_files().is_empty() && !repaired.needs_repair());
+}
+
+#[test]
 fn a_disk_without_room_for_the_blocks_takes_another_delta() {
     let mut member = Member::new();
     let block_bytes = member.scatter(0).block_bytes();
