@@ -39,7 +39,8 @@ use changes::Changes;
 use segments::SegmentWriter;
 
 /// Each delta is a file that every manifest lists, and that startup reads. Deltas of the usual size
-/// reach that of a full index before there are this many.
+/// reach that of a full index before there are this many. A disk that has no room for the blocks
+/// takes as many again.
 const DELTAS_MAX: usize = 64;
 
 /// Stores finished blocks and segments. Blocks may arrive while a segment is incomplete.
@@ -117,6 +118,8 @@ impl<'a> Build<'a> {
         contents.segments.sort_by_key(|segment| segment.number);
         if self.writes_delta(&changes) {
             probe("a checkpoint writes a delta");
+            // A delta without rows only applies a compaction, and the new one includes that.
+            contents.deltas.retain(|delta| !delta.blocks.is_empty());
             contents.deltas.push(self.write_delta(sink, &changes)?);
         } else {
             contents.blocks = self.write_changed_blocks(sink, &changes, &emptied)?;
@@ -126,13 +129,21 @@ impl<'a> Build<'a> {
     }
 
     /// Whether the disk space that the build may use is at least twice the size of the old blocks
-    /// and the layers together. Only then does the build trade space for something else. It moves
-    /// small superseded values to segments, which saves memory, and it lets deltas accumulate, which
-    /// saves writes.
+    /// and the layers together. Only then does the build move small superseded values to segments,
+    /// which saves memory but takes space.
     fn has_ample_space(&self) -> bool {
-        let layer_bytes: usize = self.layers.iter().map(|layer| layer.bytes()).sum();
         let block_bytes = self.previous.map_or(0, Checkpoint::block_bytes);
-        self.cleaning.space_bytes / 2 >= block_bytes + layer_bytes as u64
+        self.cleaning.space_bytes / 2 >= block_bytes + self.layer_bytes()
+    }
+
+    /// Whether this build and a similar next one leave the space that deleting and compacting need. A
+    /// disk with less counts as full, and deltas must not be the reason for that.
+    fn has_space_for_delta(&self, previous: &Checkpoint) -> bool {
+        self.cleaning.space_bytes >= previous.recovery_bytes() + 2 * self.layer_bytes()
+    }
+
+    fn layer_bytes(&self) -> u64 {
+        self.layers.iter().map(|layer| layer.bytes() as u64).sum()
     }
 
     /// Whether to write only the changes, instead of every block that differs from the one on disk.
@@ -168,13 +179,13 @@ impl<'a> Build<'a> {
             || rewritten_bytes <= replaced_bytes / 4 * 3
             || deltas.len() >= DELTAS_MAX
             || self.cleaning.defragments_through.is_some()
-            || !self.has_ample_space();
+            || !self.has_space_for_delta(previous);
         // If a disk fills up suddenly, the blocks that earlier deltas have changed may not fit. Another
         // delta then lets deletions and compactions free the logs and the segments. A first delta
         // would only take the room that the disk's reserve has kept for writing the blocks.
         let new_delta_bytes: u64 = changes.blocks.iter().map(|change| change.delta_bytes).sum();
         let fits = rewritten_bytes <= self.cleaning.space_bytes.max(new_delta_bytes);
-        !is_due || (!fits && !deltas.is_empty())
+        !is_due || (!fits && (1..2 * DELTAS_MAX).contains(&deltas.len()))
     }
 
     fn write_delta<S: Sink>(&self, sink: &mut S, changes: &Changes<'_>) -> Result<Delta, S::Error> {

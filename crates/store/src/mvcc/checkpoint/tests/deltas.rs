@@ -137,10 +137,34 @@ fn a_disk_without_room_for_the_blocks_takes_another_delta() {
     member.checkpoints.cleaning.space_bytes = block_bytes / 2;
     assert_eq!(deltas(&member.scatter(1)), 2);
     // With little more room than that, it is better not to let them accumulate.
-    member.checkpoints.cleaning.space_bytes = block_bytes * 3 / 2;
+    member.checkpoints.cleaning.space_bytes = block_bytes + 1000;
     assert_eq!(deltas(&member.scatter(2)), 0);
     member.checkpoints.cleaning.space_bytes = block_bytes / 2;
     assert_eq!(deltas(&member.scatter(3)), 0, "a full disk gets no first delta");
+}
+
+#[test]
+fn deltas_need_little_more_free_space_than_the_blocks_take() {
+    let mut member = Member::new();
+    member.write(KEYS..10 * KEYS, 0..0);
+    let recovery_bytes = member.checkpoints.checkpoint().expect("built").recovery_bytes();
+    member.checkpoints.cleaning.space_bytes = recovery_bytes * 5 / 4;
+    assert_eq!(deltas(&member.scatter(0)), 1);
+}
+
+/// A member with a full disk tries to defragment every ten seconds.
+#[test]
+fn deltas_are_bounded_even_if_the_blocks_never_fit() {
+    let mut member = Member::new();
+    let before = member.scatter(0);
+    member.checkpoints.cleaning.space_bytes = 0;
+    member.checkpoints.cleaning.defragments_through = Some(u64::MAX);
+    for _ in 0..5 {
+        assert_eq!(deltas(&member.write(0..0, 0..0)), 2);
+    }
+    assert_eq!(versions(&member.checkpoints.reopen()), versions(&before));
+    let most = (0..140).map(|number| deltas(&member.write(number..number + 1, 0..0))).max();
+    assert_eq!(most, Some(128));
 }
 
 #[test]
