@@ -72,6 +72,9 @@ pub struct CheckpointDirector {
 /// Describes the checkpoint in progress, or else the latest one.
 #[derive(Default)]
 struct Properties {
+    /// The compaction with which the checkpoint was frozen. A retry may apply a later one, but not if
+    /// it only repeats the last step.
+    compacted: Revision,
     /// Whether the checkpoint has pinned garbage.
     keeps_pinned: bool,
     /// During a downgrade, whether the older release can read the checkpoint.
@@ -214,6 +217,7 @@ impl CheckpointDirector {
         let Some(pin) = pins.pin_for_checkpoint(compacted.max(Revision::ZERO)) else {
             return core.want_turn();
         };
+        self.properties.compacted = compacted;
         self.properties.keeps_pinned = compacted < core.control.compacted;
         let mut control = Vec::new();
         let release = core.release();
@@ -328,7 +332,7 @@ impl CheckpointDirector {
             self.stage = Stage::Built { checkpoint, cuts, rest: Some(rest) };
             return;
         }
-        self.policy.on_built(build.compacted);
+        self.policy.on_built(self.properties.compacted);
         self.stage = Stage::Built { checkpoint, cuts, rest: None };
         self.update_throttle(core, fx);
     }
