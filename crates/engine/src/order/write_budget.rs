@@ -113,6 +113,13 @@ impl WriteBudget {
         self.bytes_per_s().is_none() || ticket < self.queues[class].granted_bytes.load(Relaxed)
     }
 
+    /// Whether claims are waiting, and grants are being made for them.
+    pub fn is_draining(&self) -> bool {
+        let waits =
+            |queue: &Queue| queue.claimed_bytes.load(Relaxed) > queue.granted_bytes.load(Relaxed);
+        self.bytes_per_s().is_some_and(|rate| rate > 0) && self.queues.iter().any(waits)
+    }
+
     /// Claims `bytes` only if they need not wait, and returns whether it has.
     pub fn try_claim(&self, class: usize, bytes: usize) -> bool {
         let is_granted = self.is_granted(class, self.queues[class].claimed_bytes.load(Relaxed));

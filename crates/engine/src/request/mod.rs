@@ -235,16 +235,15 @@ impl Request {
         }
     }
 
-    /// The memory that the request's new versions can take, including the existing values that puts
-    /// with `ignore_value` write again. The size of those values is an upper bound if `allowance` is
-    /// limited, and otherwise an estimate.
-    pub fn written_bytes(&self, allowance: Allowance) -> usize {
+    /// The memory that the request's new versions can take, without the existing values that puts
+    /// with `ignore_value` write again.
+    pub fn version_bytes(&self) -> usize {
         let bytes = match self {
             Request::Put(put) => cost::put_version_bytes(put),
             Request::Txn(txn) => cost::txn_version_bytes(txn),
             _ => self.cost_bytes().unwrap_or(0),
         };
-        bytes as usize + cost::kept_bytes(self.kept_values(), allowance)
+        bytes as usize
     }
 
     /// The approximate memory for the request and its reply. It omits the rows of a `Range` or

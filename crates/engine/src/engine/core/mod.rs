@@ -428,10 +428,13 @@ impl Core {
     /// Charges `kept_bytes` to the quota, for the shard at `index`. A put with `ignore_value`
     /// stores the key's existing value again, and the size of the request does not show those
     /// bytes. Charging them now lets the next write's quota check see them. At the end of the turn,
-    /// the shard's actual size replaces this charge.
+    /// the shard's actual size replaces this charge. The budget for writes is charged too.
     pub(super) fn charge_kept(&mut self, index: usize, kept_bytes: i64) {
         self.lanes[index].bytes_in_use += kept_bytes;
         self.order.usage().changed(0, kept_bytes);
+        if kept_bytes > 0 {
+            self.order.write_budget().claim(replies::LARGE_CLASS, kept_bytes as usize);
+        }
     }
 
     /// Replies to a request that this core has received.

@@ -34,9 +34,12 @@ pub const STOP_NOTICE: u64 = 1 << 61;
 /// writes cannot cause small writes to be throttled or rejected.
 const SMALL_WRITE_BYTES: usize = 4096;
 
-/// 0 for a small write, and 1 for a large one.
+/// The [`size_class`] of the other writes.
+pub const LARGE_CLASS: usize = 1;
+
+/// 0 for a small write, and [`LARGE_CLASS`] for a large one.
 pub fn size_class(bytes: usize) -> usize {
-    usize::from(bytes > SMALL_WRITE_BYTES)
+    if bytes > SMALL_WRITE_BYTES { LARGE_CLASS } else { 0 }
 }
 
 pub fn is_forwarded(id: RequestId) -> bool {

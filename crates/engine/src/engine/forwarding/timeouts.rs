@@ -7,7 +7,8 @@
 //! **The timeout restarts with every *progress*, as long as the request is known to be queued.**
 //!
 //! A member makes progress when its watermark advances, when it receives or applies a part of a large
-//! revision, and while one of its logs waits for `--disk-iops`. A request is queued in two cases:
+//! revision, and while one of its logs waits for `--disk-iops`. A leader also does while its budget
+//! for writes grants the bytes of a large write. A request is queued in two cases:
 //!
 //! - It waits for this member's watermark to reach a position from the leader.
 //! - The leader has it. The progress of other clients' writes does not prove that, so the leader sends
@@ -65,6 +66,9 @@ impl RequestTimeouts {
         let now_ms = core.now_ms();
         let watermark = core.order.position();
         if std::mem::replace(&mut self.watermark, watermark) < watermark {
+            self.progress_ms = now_ms;
+        }
+        if core.is_leading() && core.order.write_budget().is_draining() {
             self.progress_ms = now_ms;
         }
         let last_part_ms = core.order.large_revision().last_part_ms();

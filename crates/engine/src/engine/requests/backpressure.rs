@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use cored_store::probe::probe;
 
-use crate::engine::core::replies::size_class;
+use crate::engine::core::replies::{Intake, LARGE_CLASS, size_class};
 use crate::engine::{core::Core, peer_message::PeerMessage, turn::WaitCause};
 use crate::order::WriteBudget;
 use crate::request::{Request, RequestId};
@@ -59,13 +59,15 @@ impl Backpressure {
 
     /// Charges a request to the budget. Returns it if it may start now, and otherwise queues it.
     pub fn admit(&mut self, core: &Core, id: RequestId, request: Request) -> Option<Request> {
-        let bytes = request.written_bytes(id.allowance);
+        let bytes = request.version_bytes();
         // A write that will be rejected anyway, for example because of an alarm, is not throttled.
         if bytes == 0 || core.control.rejection(&request).is_some() {
             return Some(request);
         }
         let budget = core.order.write_budget();
-        let class = size_class(bytes);
+        // The values that `ignore_value` keeps are claimed as large writes once their size is known.
+        // Further such puts must wait for those claims.
+        let class = if request.kept_values() > 0 { LARGE_CLASS } else { size_class(bytes) };
         budget.grant(core.now_ms());
         let ticket = budget.claim(class, bytes);
         if self.waiting[class].is_empty() && budget.is_granted(class, ticket) {
@@ -76,15 +78,16 @@ impl Backpressure {
         None
     }
 
-    /// Removes the next write whose bytes have been granted, small writes first. During shutdown,
-    /// that is any write.
+    /// Removes the next write whose bytes have been granted, small writes first. During shutdown or
+    /// a leadership transfer, that is any write. A transfer waits only briefly for the requests in
+    /// flight, and the outcome of those that remain is unknown to their clients.
     pub fn next(&mut self, core: &Core) -> Option<(RequestId, Request)> {
         let budget = core.order.write_budget();
         budget.grant(core.now_ms());
+        let is_draining = core.is_stopping() || core.replies.intake != Intake::Open;
         let mut next = None;
         for (class, waiting) in self.waiting.iter_mut().enumerate() {
-            next = waiting
-                .pop_front_if(|write| core.is_stopping() || budget.is_granted(class, write.ticket));
+            next = waiting.pop_front_if(|write| is_draining || budget.is_granted(class, write.ticket));
             if next.is_some() {
                 break;
             }

@@ -159,4 +159,12 @@ fn the_leader_reports_the_oldest_request_that_it_still_has_and_its_progress() {
     for is_paced in [true, false] {
         assert_eq!(notices_after_a_second(is_paced), [(3, origin(QUEUE_NOTICE | 7), is_paced)]);
     }
+
+    // A large write waits for the budget.
+    node.turn(0, vec![Input::Memory(Memory { is_short: true, ..Memory::ample(u64::MAX) })]);
+    node.order.write_budget().claim(1, 4 << 20);
+    node.sent.clear();
+    node.tick(1000);
+    let has_progress = |message| matches!(message, &PeerMessage::Reply { reply: Ok(_), .. });
+    assert!(node.sent.iter().any(|(_, message)| has_progress(message)));
 }

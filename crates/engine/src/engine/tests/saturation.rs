@@ -148,3 +148,55 @@ fn writes_do_not_starve_the_deletions_of_a_member_that_is_almost_full() {
     assert_eq!(outcome.builds_that_hold_deletions, 0);
     assert!(outcome.gap_ms <= 8, "{outcome:?}");
 }
+
+/// A member that is short of memory, and so accepts writes at the lowest rate.
+fn at_lowest_rate() -> Node {
+    let mut node = two();
+    node.turn(0, vec![Input::Memory(Memory { is_short: true, ..Memory::ample(u64::MAX) })]);
+    node.tick(20);
+    node
+}
+
+fn put_of(bytes: usize) -> Request {
+    Request::Put(pb::PutRequest { key: "a".into(), value: vec![7; bytes].into(), ..<_>::default() })
+}
+
+/// Returns how long `request` takes.
+fn time_ms(node: &mut Node, request: Request) -> u64 {
+    let began_ms = node.now_ms;
+    let id = node.send(0, request);
+    node.settle();
+    while !node.replies.contains_key(&id) {
+        node.run_millisecond();
+    }
+    node.replies.remove(&id).expect("a reply").expect("it has succeeded");
+    node.now_ms - began_ms
+}
+
+#[test]
+fn only_the_values_that_are_really_kept_delay_other_writes() {
+    let mut node = at_lowest_rate();
+    time_ms(&mut node, put_of(256 << 10));
+    node.tick(2000);
+    let keep = pb::PutRequest { key: "a".into(), ignore_value: true, ..Default::default() };
+    let request = Some(pb::request_op::Request::RequestPut(keep.clone()));
+    let unused = pb::TxnRequest { failure: vec![pb::RequestOp { request }], ..Default::default() };
+    for _ in 0..5 {
+        assert_eq!(time_ms(&mut node, Request::Txn(unused.clone())), 0);
+    }
+    assert_eq!(time_ms(&mut node, Request::Put(keep.clone())), 0);
+    assert!(time_ms(&mut node, put_of(10)) <= 4);
+    assert!((900..1100).contains(&time_ms(&mut node, Request::Put(keep))));
+}
+
+#[test]
+fn throttled_writes_complete_before_a_leadership_transfer() {
+    let mut node = at_lowest_rate();
+    let puts: Vec<_> = (0..4).map(|_| node.send(1, put_of(1 << 20))).collect();
+    node.settle();
+    assert_eq!(node.replies.len(), 1);
+    node.engines[1].core.replies.hold_requests();
+    node.turn(1, Vec::new());
+    node.settle();
+    assert!(puts.iter().all(|id| node.replies[id].is_ok()));
+}
