@@ -56,11 +56,14 @@ fn send_unread(port: u16, head: &[u8], body: &[u8], count: u32) -> TcpStream {
 fn attack(member: &Member, has_quorum: bool) {
     let port = member.place.client;
     let before_bytes = member.process.anonymous_bytes();
-    let mut expected = started_reads(port) + JSON_READS;
+    let mut expected = started_reads(port) + JSON_READS + READS_PER_CONNECTION;
     // As text, each byte of the value takes six.
     let path = "/v3/kv/range?encoding=utf8";
     let head = [&[0x83, 0x86, 0x04, path.len() as u8], path.as_bytes(), b"\x01\x01x"].concat();
-    let mut sockets = vec![send_unread(port, &head, br#"{"key":"a"}"#, JSON_READS)];
+    let mut sockets = vec![
+        send_unread(port, &head, br#"{"key":"a"}"#, JSON_READS),
+        send_unread(port, &head, br#"{"key":"b"}"#, READS_PER_CONNECTION),
+    ];
     let head = call_head("/etcdserverpb.KV/Range");
     for (key, _) in VALUES {
         for serializable in [false, true] {

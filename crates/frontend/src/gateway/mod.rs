@@ -100,12 +100,12 @@ async fn unary<C: Service, B: IncomingBody>(
             Message::Large(large) => return Ok(Err(large)),
         };
         let mut json = to_json(&response, forms)?;
-        // The text can be several times as large as the response. If that is outside the pool, nothing
-        // else limits how many such texts a client leaves unread.
+        // The text can be several times as large as the response. Without memory for it, a client that
+        // leaves its responses unread would hold several times its share.
         let json_bytes = json.capacity();
-        if held.is_outside_pool() && !held.try_grow_to(json_bytes) {
+        if !held.try_grow_to(json_bytes) {
             drop(json);
-            held = held.reserve_beside(json_bytes).await;
+            held.grow_beside(response.len(), json_bytes).await;
             json = to_json(&response, forms)?;
         }
         Ok::<_, Status>(Ok((json, held)))

@@ -425,15 +425,13 @@ impl Reservation {
         }
     }
 
-    /// Whether it holds nothing of the pool. Only then may its call wait for another reservation.
-    pub fn is_outside_pool(&self) -> bool {
-        self.bytes == 0 || self.class == Class::Connection
-    }
-
-    /// Waits for `bytes` more for the same call, while this reservation stays.
-    pub async fn reserve_beside(&self, bytes: usize) -> Reservation {
-        assert!(self.is_outside_pool(), "calls that hold the pool would wait for each other");
-        self.account.reserve_for(self.is_local, bytes).await
+    /// Like [`Reservation::grow_to`], for a call that keeps a response of `kept_bytes` while it waits.
+    /// Its connection is charged for that, because calls that held the pool would wait for each other.
+    pub async fn grow_beside(&mut self, kept_bytes: usize, bytes: usize) {
+        self.release();
+        self.class = Class::Connection;
+        self.resize(kept_bytes);
+        *self = self.account.reserve_for(self.is_local, bytes).await;
     }
 
     /// Whether the reservation has `bytes`, which may be more than one response may reserve.
