@@ -99,12 +99,10 @@ impl Reader {
             ..self.range.slice(keys)
         };
         let slice = Box::new(slice);
-        let ticket = self.held.enter(|| txn::cost::SCAN_WORK).await;
-        let mut sliced = match self.queue.slice(slice).await {
+        let mut sliced = match self.queue.slice(slice, &self.held, txn::cost::SCAN_WORK).await {
             Err(Error::Rejected(TxnError::Compacted)) => return Err(PIN_REVOKED),
             reply => reply?.body,
         };
-        drop(ticket);
         if sliced.has_large_row {
             self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await;
             self.allows_large_rows = true;

@@ -12,6 +12,7 @@ use cored_store::types::Revision;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 use super::RequestQueue;
+use crate::shares::memory::Reservation;
 
 impl RequestQueue {
     /// Returns the current revision, confirmed by a quorum, once this member has applied it.
@@ -32,8 +33,23 @@ impl RequestQueue {
 
     /// Continues a large range, whose permit was checked when its revision was pinned. That
     /// revision can be read under any leader.
-    pub(crate) async fn slice(&self, slice: Box<Slice>) -> Result<Reply<SliceReply>, Error> {
-        self.call_any_leader(Permit::MEMBER, slice).await
+    ///
+    /// The slice counts as `work` in the window of `held`'s owner until the engine replies. Otherwise a
+    /// client that cancels its calls could queue any number of reads for the disk.
+    pub(crate) async fn slice(
+        &self,
+        slice: Box<Slice>,
+        held: &Reservation,
+        work: usize,
+    ) -> Result<Reply<SliceReply>, Error> {
+        loop {
+            let ticket = held.enter(|| work).await;
+            let request = Request::Slice(slice.clone());
+            match self.call_with_ticket(Permit::MEMBER, request, ticket).await {
+                Err(Error::LeaderChanged) => {}
+                reply => return reply.map(Reply::typed),
+            }
+        }
     }
 
     /// Deletes a key that a call has written at `written`, unless it was modified since. This cleans

@@ -295,7 +295,7 @@ impl RequestQueue {
         Ok((reply.typed(), held))
     }
 
-    /// Like [`RequestQueue::call`], for a [costly] request. Keeps `ticket` until the engine replies.
+    /// Like [`RequestQueue::call`], for a [costly] request or a slice. Keeps `ticket` until the engine replies.
     pub(crate) async fn call_with_ticket(
         &self,
         permit: Permit,

@@ -155,7 +155,7 @@ fn the_window_applies_only_while_several_owners_are_active() {
 /// A caller to whom the window applies.
 fn caller_among_active_owners() -> Caller {
     let shares = Shares::new(MemberShares::new(
-        Pools { responses: 64 << 20, requests: 0, local: 0, connections: 0 },
+        Pools { responses: 64 << 20, requests: 0, local: 8 << 20, connections: 8 << 20 },
         1,
     ));
     for owner in [1, 2] {
@@ -184,6 +184,26 @@ fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
         world.start_as(caller.clone(), path, Bytes::new());
     }
     assert_eq!(world.queue.in_flight(), blocked + 2);
+}
+
+#[test]
+fn a_cancelled_slice_stays_in_the_window_until_the_engine_has_replied() {
+    let caller = caller_among_active_owners();
+    let share = Rc::clone(caller.memory.share().expect("it is limited"));
+    let mut world = World::new();
+    let put = pb::PutRequest { key: "a".into(), value: vec![7; 40_000].into(), ..<_>::default() };
+    world.call::<pb::PutResponse>("etcdserverpb.KV/Put", &put).expect("written");
+    let whole_window = futures_lite::future::block_on(share.enter(true, || usize::MAX));
+    let get = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    let call = world.start_as(caller, "etcdserverpb.KV/Range", get.encode_to_vec().into());
+    world.model.is_paused = true;
+    drop(whole_window);
+    world.run();
+    world.cancel(&call);
+    assert!(!is_ready(pin!(share.enter(true, || usize::MAX))));
+    world.model.is_paused = false;
+    world.run();
+    assert!(is_ready(pin!(share.enter(true, || usize::MAX))));
 }
 
 #[test]

@@ -62,10 +62,9 @@ impl Api {
         let header = Some(self.queue.header(revision.0));
         // Slices need no quorum.
         let held = call.memory.reserve_for(true, row_bytes + ENVELOPE_BYTES).await;
-        let ticket = held.enter(|| 1).await;
         let slice = range.slice(KeyRange::from_request(&range.request.key, &[]));
-        let sliced = self.queue.slice(Box::new(slice)).await;
-        drop((ticket, range));
+        let sliced = self.queue.slice(Box::new(slice), &held, 1).await;
+        drop(range);
         match sliced {
             Ok(sliced) => {
                 let rows = RangeReply { kvs: sliced.body.kvs, more: false, count: 1 };
