@@ -109,7 +109,13 @@ impl Leases {
                     self.uncounted.remove(user);
                 }
             }
-            Control::Remaining(leases) => self.ends.clock.logged(leases),
+            Control::Remaining(leases) => {
+                self.ends.clock.logged(leases);
+                // Only renewals log the full TTL.
+                if let [(_, 0), ..] = leases[..] {
+                    self.ends.clock.end_wait(core.now_ms());
+                }
+            }
             Control::Revoke(leases) => {
                 for lease in leases {
                     self.ends.gone(core, *lease);
@@ -145,6 +151,7 @@ impl Leases {
         let at = if to_log.is_empty() {
             core.position()
         } else {
+            self.ends.clock.begin_wait(core.now_ms());
             core.log_control(Control::Remaining(to_log))
         };
         core.reply_at(at, origin, Ok(ReplyBody::Ttls(ttls_s)));

@@ -38,6 +38,34 @@ fn an_expired_lease_deletes_its_keys_in_one_revision() {
 }
 
 #[test]
+fn no_lease_expires_because_the_first_renewal_after_an_election_waits_for_the_log() {
+    let mut node = two();
+    for id in [7, 8, 9].map(LeaseId) {
+        node.call(0, Request::LeaseGrant { id, ttl_s: 4, user: None }).expect("a grant");
+    }
+    let mut node = node.restart();
+    node.tick(1500);
+    let renewal = |id| Request::LeaseKeepAlive { ids: vec![LeaseId(id)] };
+    let first = node.send(0, renewal(7));
+    // The log is busy with other writes for longer than the TTL.
+    for _ in 0..50 {
+        node.now_ms += 100;
+        node.turn(0, vec![Input::Tick { logged_bytes: 0, busy_us: 0, turns_us: 0 }]);
+    }
+    assert!(!node.replies.contains_key(&first));
+    node.settle();
+    node.tick(1000);
+    let ttl_s = |node: &mut Node, id| {
+        node.call(0, renewal(id)).expect("a reply").typed::<Vec<i64>>().body[0]
+    };
+    for _ in 0..3 {
+        assert_eq!([7, 8].map(|id| ttl_s(&mut node, id)), [4, 4]);
+        node.tick(2000);
+    }
+    assert_eq!(ttl_s(&mut node, 9), 0, "nobody has renewed this one");
+}
+
+#[test]
 fn a_lease_without_keys_is_revoked_without_a_revision() {
     let mut node = two();
     node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");

@@ -6,13 +6,25 @@
 //! renews gets its full TTL once more, and every later leader takes off at least a third of its own
 //! time, if it leads for a second.
 //!
+//! That first renewal waits for the log, and so for other clients' writes. Its client cannot renew
+//! again meanwhile, and neither can it renew the other leases on the same stream. Such a wait
+//! therefore *holds* the expiry of all leases back, and for as long again after it has ended:
+//!
+//! ```text
+//!  0 s   a renewal of a lease with a TTL of 3 s is logged, behind 5 s of other writes
+//!  3 s   the lease's deadline passes, but only the deadlines before 0 s count
+//!  5 s   the renewal is durable, and the client gets its response
+//!  6 s   the next renewal succeeds
+//! 10 s   all deadlines count again
+//! ```
+//!
 //! The caller supplies monotonic time in milliseconds, does the logging and revokes expired leases.
 //! Every operation on a single lease is O(log leases).
 //!
 //! A lease has *expired* once its deadline has passed. It is *expiring* from the time that
 //! [`Clock::expired`] returns it until the caller has revoked it or calls [`Clock::retry`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::Table;
 use crate::types::LeaseId;
@@ -102,6 +114,17 @@ pub struct Clock {
     /// The inherited leases that have no entry in `leases` yet. Their TTLs run from `started_ms`.
     pending: Table,
     started_ms: u64,
+    /// When each renewal that waits for the log has arrived, oldest first.
+    waiting_since_ms: VecDeque<u64>,
+    /// The waits that have ended but still hold expiry back, oldest first.
+    holds: VecDeque<Hold>,
+}
+
+/// Until `until_ms`, only the deadlines up to `since_ms` count.
+#[derive(Clone, Copy, Debug)]
+struct Hold {
+    since_ms: u64,
+    until_ms: u64,
 }
 
 /// A lease's TTL, in seconds.
@@ -155,8 +178,9 @@ impl Clock {
     /// caller must not renew a lease that it is revoking.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<Renewal> {
         self.inherit(id);
+        let expired_ms = self.expired_through_ms(now_ms);
         let lease = self.leases.get_mut(&id)?;
-        if lease.deadline_ms <= now_ms {
+        if lease.deadline_ms <= expired_ms {
             return None;
         }
         debug_assert!(!lease.is_expiring, "a lease is renewed while it is being revoked");
@@ -172,12 +196,35 @@ impl Clock {
         Some(Renewal { ttl_s: lease.ttl_s, must_log: known_s < lease.ttl_s })
     }
 
+    /// Called when a record with renewals is logged. [`Clock::end_wait`] must follow once it is durable.
+    pub fn begin_wait(&mut self, now_ms: u64) {
+        self.waiting_since_ms.push_back(now_ms);
+    }
+
+    /// Ends the oldest wait, if there is one.
+    pub fn end_wait(&mut self, now_ms: u64) {
+        if let Some(since_ms) = self.waiting_since_ms.pop_front() {
+            self.holds.push_back(Hold { since_ms, until_ms: now_ms + (now_ms - since_ms) });
+        }
+    }
+
+    /// The time up to which deadlines count. It never decreases.
+    fn expired_through_ms(&mut self, now_ms: u64) -> u64 {
+        while self.holds.pop_front_if(|hold| hold.until_ms <= now_ms).is_some() {}
+        if let Some(hold) = self.holds.front() {
+            return hold.since_ms;
+        }
+        self.waiting_since_ms.front().copied().unwrap_or(now_ms)
+    }
+
     /// Extends each lease to at least its logged remaining TTL, as a new leader would. Called when
     /// the *fence*, the alarm that a standby raises to take over, has been cleared. The fence
     /// blocked renewals, so clients need time to renew.
     pub fn restart(&mut self, now_ms: u64) {
         while self.inherit_some() {}
-        for (id, mut lease) in std::mem::take(self).leases {
+        self.deadlines.clear();
+        self.log_due.clear();
+        for (id, mut lease) in std::mem::take(&mut self.leases) {
             let left_ms = millis(lease.last_logged_s());
             lease.deadline_ms = lease.deadline_ms.max(now_ms.saturating_add(left_ms));
             self.insert(id, lease);
@@ -206,7 +253,8 @@ impl Clock {
     /// Returns up to `max` expired leases, earliest deadline first. Each lease is returned only
     /// once, unless it is passed to [`Clock::retry`].
     pub fn expired(&mut self, now_ms: u64, max: usize) -> Vec<LeaseId> {
-        let due = self.deadlines.iter().take_while(|(deadline_ms, _)| *deadline_ms <= now_ms);
+        let expired_ms = self.expired_through_ms(now_ms);
+        let due = self.deadlines.iter().take_while(|(deadline_ms, _)| *deadline_ms <= expired_ms);
         let due: Vec<LeaseId> = due.take(max).map(|(_, id)| *id).collect();
         for &id in &due {
             let mut lease = self.remove(id).expect("a lease with a deadline exists");
