@@ -8,7 +8,7 @@ use std::sync::Arc;
 use cored_store::auth::IssuedToken;
 use cored_store::mvcc;
 use cored_store::redo::Configuration;
-use cored_store::types::{CoreId, KeyRange, LaneId, Position};
+use cored_store::types::{CoreId, LaneId, Position};
 use raft::eraftpb::MessageType;
 
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
@@ -106,9 +106,6 @@ pub enum PeerMessage {
     Pong(u64),
 }
 
-/// A renewal is urgent unless its user's forbidden keys are larger than this.
-const URGENT_KEYS_BYTES_MAX: usize = 16 << 10;
-
 impl PeerMessage {
     /// Whether this is a small message that must not wait behind entries or large requests:
     /// heartbeats, votes, acknowledgements, frontiers, read indexes, queue notices, lease renewals,
@@ -119,15 +116,8 @@ impl PeerMessage {
             // All Raft messages are urgent, except appends and the order to campaign
             // (`MsgTimeoutNow`). These two must not overtake the entries sent before them.
             PeerMessage::Raft(_, message) => !matches!(message.msg_type, MsgAppend | MsgTimeoutNow),
-            PeerMessage::Forward {
-                request: Request::CheckedKeepAlive { forbidden, .. }, ..
-            } => {
-                let bytes =
-                    |range: &KeyRange| range.start.len() + range.end.as_ref().map_or(0, Vec::len);
-                forbidden.ranges.iter().map(bytes).sum::<usize>() <= URGENT_KEYS_BYTES_MAX
-            }
-            PeerMessage::Forward { request: Request::LeaseKeepAlive { .. }, .. }
-            | PeerMessage::Reply { reply: Ok(Reply { body: ReplyBody::Ttls(_), .. }), .. }
+            PeerMessage::Forward { request, .. } if request.is_renewal() => true,
+            PeerMessage::Reply { reply: Ok(Reply { body: ReplyBody::Ttls(_), .. }), .. }
             | PeerMessage::Frontier(_)
             | PeerMessage::Priority { .. }
             | PeerMessage::Token(_) => true,

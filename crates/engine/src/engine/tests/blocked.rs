@@ -260,3 +260,11 @@ fn no_lease_expires_while_renewals_are_held_back() {
     node.tick(1000);
     assert!(node.has_lease(7));
 }
+
+#[test]
+fn a_renewal_overtakes_a_backlog_however_many_permissions_its_user_has() {
+    let forbidden = below(&"k".repeat(100_000));
+    let request = Request::CheckedKeepAlive { ids: vec![LeaseId(7)], forbidden };
+    let requester = RemoteOrigin { session: 1, core: CoreId(0), id: RequestId::of_member(1) };
+    assert!(PeerMessage::Forward { requester, request }.is_urgent());
+}
