@@ -281,6 +281,13 @@ fn the_audit_log_has_administration_denials_and_chosen_prefixes_but_no_secrets()
     let compare = ["b/k", "a/k"].map(|key| pb::Compare { key: key.into(), ..Default::default() });
     let txn = pb::TxnRequest { compare: compare.into(), ..Default::default() };
     assert_eq!(error_of(port, &root, "KV/Txn", &txn), None);
+    let grant = pb::LeaseGrantRequest { id: 26, ttl: 600 };
+    assert_eq!(error_of(port, &a, "Lease/LeaseGrant", &grant), None);
+    for keys in [false, true] {
+        let query = pb::LeaseTimeToLiveRequest { id: 26, keys };
+        assert_eq!(error_of(port, &a, "Lease/LeaseTimeToLive", &query), None);
+    }
+    assert_eq!(error_of(port, &a, "Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: 26 }), None);
     server.stop();
 
     let denied = "etcdserver: permission denied";
@@ -295,6 +302,9 @@ fn the_audit_log_has_administration_denials_and_chosen_prefixes_but_no_secrets()
     assert_eq!(column("RangeStream", "result"), json!(["Started"]));
     assert_eq!(column("Txn", "keys"), json!([[{ "key": "a/k" }]]));
     assert_eq!(column("Txn", "more_keys"), json!([true]));
+    for method in ["LeaseTimeToLive", "LeaseRevoke"] {
+        assert_eq!(column(method, "targets"), json!([["000000000000001a"]]));
+    }
     let logins = audited(&log, "Authenticate");
     let logins: Vec<_> =
         logins.iter().map(|it| json!([it["user"], it["result"] == "OK"])).collect();

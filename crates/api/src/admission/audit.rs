@@ -188,6 +188,17 @@ impl AuditEntry {
                     self.add_keys(&leader.key, b"");
                 }
             }
+            // A raw write revokes only a lease without keys.
+            Method::LeaseRevoke if !call.is_raw => {
+                let revoke = pb::LeaseRevokeRequest::decode(request.clone());
+                self.add_lease(revoke.unwrap_or_default().id);
+            }
+            Method::LeaseTimeToLive => {
+                let query = pb::LeaseTimeToLiveRequest::decode(request.clone()).unwrap_or_default();
+                if query.keys {
+                    self.add_lease(query.id);
+                }
+            }
             // An unknown name could be a password that was typed into the wrong field.
             Method::Authenticate => {
                 let name = std::str::from_utf8(bytes(1)).ok();
@@ -277,6 +288,13 @@ impl AuditEntry {
         } else {
             self.note_omission();
         }
+    }
+
+    /// Adds a lease whose keys the call deletes or lists. Any of them may be audited, and only the
+    /// leader's shards know them.
+    fn add_lease(&mut self, id: i64) {
+        self.has_audited_keys = !self.log.prefixes.is_empty();
+        self.fields.insert("targets".into(), json!([format!("{id:016x}")]));
     }
 
     fn note_omission(&mut self) {
