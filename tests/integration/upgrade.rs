@@ -96,6 +96,17 @@ fn rotate_leadership(cluster: &Cluster, writers: &Writers) {
     }
 }
 
+/// Takes backups while clients write, until the member's checkpoint has a delta, which 0.7 cannot read.
+fn write_delta(cluster: &Cluster, at: usize, directory: &Path) {
+    let file = directory.join("backup").display().to_string();
+    wait_until("the checkpoint has a delta", || {
+        ctl::run(&[cluster.ports()[at]], &["snapshot", "save", &file]).expect("a backup");
+        let log = cluster.log(at);
+        let latest = log.lines().rfind(|line| line.contains("created a checkpoint"));
+        latest.is_some_and(|line| !line.contains("deltas=0") && !line.contains("\"deltas\":0"))
+    });
+}
+
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
     cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.7" }))
 }
@@ -145,6 +156,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     cluster.restart(2);
     cluster.wait_ready(2);
 
+    (0..3).for_each(|at| write_delta(&cluster, at, directory.path()));
     let (status, response) = downgrade(&cluster, "ENABLE");
     assert_eq!((status, &response["version"]), (200, &json!("0.7")), "{response}");
     let (_, response) = downgrade(&cluster, "VALIDATE");

@@ -98,6 +98,29 @@ fn a_member_resumes_from_a_peers_checkpoint() {
 }
 
 #[test]
+fn a_corrupt_delta_is_replaced_by_a_peers_checkpoint_with_deltas() {
+    let [(_from, peer), (to, own)] = [3, 2].map(|last_value| {
+        let (disk, mut checkpoints) = TestDirectory::with(3000);
+        for value in 2..=last_value {
+            write(&mut checkpoints, [0, 1500], value).expect("a checkpoint");
+        }
+        (disk, checkpoints)
+    });
+    let delta = latest(&own).manifest.contents.deltas[0].blocks[0].file_id().to_string();
+    to.change(&delta, |bytes| bytes[100] ^= 1);
+    scrub(&own).expect_err("a bit has flipped");
+    drop(own);
+    let mut own = to.open_for_repair();
+    let request = own.request(Purpose::Repair).expect("needed");
+    let bytes = response(&sender_of(&peer), &request);
+    own.receive(&request, &mut &bytes[..]).expect("valid").expect("a checkpoint");
+    drop(own);
+    let own = to.open();
+    assert_eq!(latest(&own).manifest.contents.deltas.len(), 2);
+    assert_eq!([0, 1, 1500].map(|number| value(latest(&own), number)), [3, 1, 3].map(Some));
+}
+
+#[test]
 fn an_upload_does_not_keep_an_outdated_index_in_memory() {
     let (_from, own) = TestDirectory::with(10);
     let (_other, newer) = TestDirectory::with(20);

@@ -87,7 +87,8 @@ impl Backpressure {
         let is_draining = core.is_stopping() || core.replies.intake != Intake::Open;
         let mut next = None;
         for (class, waiting) in self.waiting.iter_mut().enumerate() {
-            next = waiting.pop_front_if(|write| is_draining || budget.is_granted(class, write.ticket));
+            next =
+                waiting.pop_front_if(|write| is_draining || budget.is_granted(class, write.ticket));
             if next.is_some() {
                 break;
             }
