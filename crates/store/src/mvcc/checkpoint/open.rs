@@ -20,8 +20,9 @@ use super::{BlockRef, Checkpoint, FirstKeys};
 use crate::types::Revision;
 
 /// Startup merges as many deltas in one pass over the index as have this fraction (1/n) of its size.
-/// All their rows can be in the range of one block, and are then in memory twice.
-const PASS_DIVISOR: u64 = 4;
+/// All their rows can be in the range of one block, and are then in memory twice. The memory that a
+/// member needs in order to start has room for that much.
+const PASS_DIVISOR: u64 = 8;
 
 /// The descriptors of a checkpoint's blocks and segments, as its manifest lists them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
