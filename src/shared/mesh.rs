@@ -119,8 +119,8 @@ impl<M> Mesh<M> {
         inbox.waker.wake();
     }
 
-    /// Takes all messages that were sent to this core before the call.
-    pub(crate) fn take(&self, mut visit: impl FnMut(CoreId, M)) {
+    /// Takes all messages that were sent to this core before the call, in batches with their sender.
+    pub(crate) fn take(&self, mut visit: impl FnMut(CoreId, Vec<M>)) {
         let inbox = self.inbox(self.core);
         inbox.poked.store(false, Ordering::SeqCst);
         let mut forwarded_bytes = 0;
@@ -128,7 +128,7 @@ impl<M> Mesh<M> {
         for _ in 0..inbox.queue.len() {
             let Ok(batch) = inbox.queue.pop() else { break };
             forwarded_bytes += batch.forwarded_bytes;
-            batch.messages.into_iter().for_each(|message| visit(batch.from, message));
+            visit(batch.from, batch.messages);
         }
         if forwarded_bytes > 0 {
             let before = self.forwarded_bytes.fetch_sub(forwarded_bytes, Ordering::SeqCst);
@@ -196,7 +196,7 @@ mod tests {
 
     fn taken(mesh: &Mesh<u64>) -> Vec<(u16, u64)> {
         let mut taken = Vec::new();
-        mesh.take(|from, message| taken.push((from.0, message)));
+        mesh.take(|from, messages| taken.extend(messages.into_iter().map(|it| (from.0, it))));
         taken
     }
 
@@ -267,10 +267,12 @@ mod tests {
         let mut latest = [0, 0];
         while latest != [ROUNDS; 2] {
             let seen = [0, 1].map(|at| published[at].load(Ordering::SeqCst));
-            receiver.take(|from, n| {
+            receiver.take(|from, batch| {
                 let at = usize::from(from.0) - 1;
-                assert_eq!(n, latest[at] + 1);
-                latest[at] = n;
+                for n in batch {
+                    assert_eq!(n, latest[at] + 1);
+                    latest[at] = n;
+                }
             });
             assert!(latest[0] >= seen[0] && latest[1] >= seen[1], "{latest:?} behind {seen:?}");
             std::thread::yield_now();

@@ -202,7 +202,7 @@ impl<D: Disk> DriveLoop<D> {
     async fn change_role(&mut self) -> Result<(), Closed> {
         self.wait_for_cores().await?;
         let mut messages = Vec::new();
-        self.parts.mesh.take(|from, message| messages.push((from, message)));
+        self.parts.mesh.take(|from, batch| messages.extend(batch.into_iter().map(|it| (from, it))));
         let change = self.parts.engine.leave_role(messages, &mut self.effects);
         self.wait_for_cores().await?;
         self.parts.engine.enter_role(change, self.parts.clock.now_ms(), &mut self.effects);
@@ -225,7 +225,7 @@ impl<D: Disk> DriveLoop<D> {
         self.take_durable(began, now_ms)?;
         let Parts { engine, mesh, links, issuer, .. } = &mut self.parts;
         let fx = &mut self.effects;
-        mesh.take(|from, message| engine.step(Input::Mesh(from, message), now_ms, fx));
+        mesh.take(|from, messages| engine.step_messages(from, messages, now_ms, fx));
         links.take(|input| match input {
             Input::Peer(_, PeerMessage::Token(credentials)) => issuer.learn(credentials, now_ms),
             input => engine.step(input, now_ms, fx),
@@ -261,6 +261,9 @@ impl<D: Disk> DriveLoop<D> {
         }
         let mut taken = 0;
         while let Some(input) = self.backlog.next() {
+            if taken % Engine::PREFETCH_REQUESTS == 0 && !self.backlog.requests.is_empty() {
+                engine.prefetch(self.backlog.requests.iter().map(|(_, request)| request));
+            }
             self.load.count(metrics, &input);
             // These may read or delete many keys.
             let may_be_large =

@@ -18,7 +18,7 @@ use std::fmt;
 
 use super::checkpoint::deletion_bytes;
 use super::hidden_bytes::HiddenBytes;
-use super::index::{self, Bits, Index, InsertPath, Visit};
+use super::index::{self, Bits, Index, InsertPath, NodeKeys, Visit};
 use super::revisions::Revisions;
 use super::slots::{KeyEntry, SlotId, Slots};
 use super::version::{Version, VersionId, VersionRef, VersionStats};
@@ -167,6 +167,11 @@ impl Layer {
     #[inline]
     pub(super) fn entry(&self, key: &[u8]) -> Option<&KeyEntry> {
         self.find(key).map(|slot| self.slots.get(slot))
+    }
+
+    /// The keys of the index's leaf that has `key`, or would have it.
+    pub(super) fn leaf_of(&self, key: &[u8]) -> &NodeKeys {
+        self.index.leaf_of(key, &self.slots)
     }
 
     /// Whether `key`, which must be in this layer, was live in the layers below.

@@ -1,15 +1,17 @@
 //! Accepts client requests, and routes them to the shard, core or member that serves them.
 
+use cored_store::mvcc::PREFETCH_KEYS;
 use cored_store::types::{CoreId, LaneId};
 
+use crate::engine::Engine;
 use crate::engine::core::replies::{FollowerRequest, RequestStage};
 use crate::engine::core::{waits, work::Work};
 use crate::engine::members::roster;
 use crate::engine::message::requests::Message;
-use crate::engine::message::{Origin, operations};
+use crate::engine::message::{CoreMessage, Origin, operations};
 use crate::engine::requests::backpressure::{self, STARTED_MAX};
 use crate::engine::requests::writes::ranges_of;
-use crate::engine::{Engine, turn::Effects};
+use crate::engine::turn::{Effects, Input};
 use crate::request::validate::{self, Sender};
 use crate::request::{Error, LocalRequest, Reply, ReplyBody, Request, RequestId, Route};
 
@@ -194,13 +196,60 @@ impl Engine {
         }
     }
 
+    /// How many requests one prefetch covers.
+    pub const PREFETCH_REQUESTS: usize = PREFETCH_KEYS;
+
+    /// Announces the next requests of this core's clients, so that their keys are [loaded
+    /// together](cored_store::mvcc::Store::prefetch_lookups). It only saves time, and a driver need not call it.
+    pub fn prefetch<'a>(&self, requests: impl Iterator<Item = &'a Request>) {
+        // Otherwise most of them will wait, for the leader or for the budget.
+        if self.core.is_leading() && self.backpressure.is_empty() {
+            self.prefetch_keys(requests);
+        }
+    }
+
+    /// Calls [`Engine::step`] for each message from core `from`, and prefetches the keys of their
+    /// requests.
+    pub fn step_messages(
+        &mut self,
+        from: CoreId,
+        messages: Vec<CoreMessage>,
+        now_ms: u64,
+        fx: &mut Effects,
+    ) {
+        let mut messages = messages.into_iter();
+        while messages.len() > 0 {
+            if let next @ [_, _, ..] = messages.as_slice() {
+                let next = next.iter().take(Self::PREFETCH_REQUESTS);
+                self.prefetch_keys(next.filter_map(CoreMessage::shard_request));
+            }
+            for message in messages.by_ref().take(Self::PREFETCH_REQUESTS) {
+                self.step(Input::Mesh(from, message), now_ms, fx);
+            }
+        }
+    }
+
+    fn prefetch_keys<'a>(&self, requests: impl Iterator<Item = &'a Request>) {
+        let core = &self.core;
+        let keys = requests.take(Self::PREFETCH_REQUESTS).filter_map(Request::sole_key);
+        let keys = keys.map(|key| (core.control.map.lane_of(key), key));
+        let mut keys = keys.filter(|(lane, _)| core.core_of(*lane) == core.id).peekable();
+        // A core rarely has more than one shard with keys.
+        let Some(&(first, _)) = keys.peek() else { return };
+        let store = core.lanes[core.lane_index(first)].shard.store();
+        store.prefetch_lookups(keys.filter(|(lane, _)| *lane == first).map(|(_, key)| key));
+    }
+
     /// Starts the throttled writes that the budget now allows.
     pub(crate) fn start_throttled(&mut self, fx: &mut Effects) {
         if self.backpressure.is_empty() {
             return;
         }
-        for _ in 0..STARTED_MAX {
+        for started in 0..STARTED_MAX {
             let Some((id, request)) = self.backpressure.next(&self.core) else { return };
+            if started % Engine::PREFETCH_REQUESTS == 0 {
+                self.prefetch_keys([&request].into_iter().chain(self.backpressure.upcoming()));
+            }
             waits::end(Origin { core: self.core.id, id }, fx);
             if self.core.is_stopping() {
                 self.core.replies.deliver(id, Err(Error::Stopped), fx);

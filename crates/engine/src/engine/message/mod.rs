@@ -21,7 +21,7 @@ pub mod watches;
 use cored_store::types::CoreId;
 
 use crate::engine::peer_message::PeerMessage;
-use crate::request::RequestId;
+use crate::request::{Request, RequestId};
 
 /// Where to send a request's reply.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -47,6 +47,14 @@ impl CoreMessage {
             Message::Peer { message, .. } => FIXED_BYTES + message.entry_bytes(),
             Message::Epoch(epoch::Message::Commit { .. }) => FIXED_BYTES,
             _ => 0,
+        }
+    }
+
+    /// The request that this message passes to a shard, if it does.
+    pub(super) fn shard_request(&self) -> Option<&Request> {
+        match &self.message {
+            Message::Requests(requests::Message::Request { request, .. }) => Some(request),
+            _ => None,
         }
     }
 }

@@ -78,6 +78,11 @@ impl Backpressure {
         None
     }
 
+    /// The small writes that start next.
+    pub fn upcoming(&self) -> impl Iterator<Item = &Request> {
+        self.waiting[0].iter().map(|write| &write.request)
+    }
+
     /// Removes the next write whose bytes have been granted, small writes first. During shutdown or
     /// a leadership transfer, that is any write. A transfer waits only briefly for the requests in
     /// flight, and the outcome of those that remain is unknown to their clients.

@@ -12,6 +12,7 @@ use super::super::checkpoint::{
     BlockSlice, Checkpoint, SegmentUse, ValueSettings, VersionAt, is_garbage, row_bytes, with_next,
 };
 use super::super::layer::{Layer, LayerCursor};
+use super::super::prefetch::PREFETCH_KEYS;
 use super::super::slots::KeyEntry;
 use super::super::stored_value::StoredValue;
 use super::super::value::{PLACE_BYTES, Value};
@@ -191,15 +192,23 @@ impl<'a> Changes<'a> {
         let previous = if index.rows.is_empty() { None } else { self.previous };
         let mut survey = Survey::default();
         let mut keys = self.new_keys(blocks);
+        let mut group = Vec::new();
         for block in blocks.start..blocks.end.max(1) {
             survey
                 .blocks
                 .push(BlockChanges { first_written: survey.written, ..Default::default() });
             let (_, end) = index.bounds(&(block..block + 1));
             while keys.key_before(end).is_some() {
-                let key = keys.next().expect("the key was just peeked");
-                let superseded = previous.and_then(|it| it.latest_in(block, key.key()));
-                self.survey_key(&mut survey, superseded, key, stores_old_values);
+                while group.len() < PREFETCH_KEYS && keys.key_before(end).is_some() {
+                    group.extend(keys.next());
+                }
+                if let Some(previous) = previous {
+                    previous.prefetch(&group.iter().map(NewKey::key).collect::<Vec<_>>());
+                }
+                for key in group.drain(..) {
+                    let superseded = previous.and_then(|it| it.latest_in(block, key.key()));
+                    self.survey_key(&mut survey, superseded, key, stores_old_values);
+                }
             }
         }
         survey

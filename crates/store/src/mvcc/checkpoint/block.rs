@@ -134,6 +134,13 @@ pub(in crate::mvcc) fn tops(hints: &[u32]) -> Vec<u32> {
     hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]).collect()
 }
 
+/// Counts instead of doing a binary search. The loads are then independent, so the CPU fetches their
+/// cache lines in parallel.
+#[inline]
+fn count_below(hints: &[ArchivedU32], wanted: u32) -> usize {
+    hints.iter().map(|hint| u32::from(hint.to_native() < wanted)).sum::<u32>() as usize
+}
+
 /// Reads a block in place.
 ///
 /// Verification also uses this view, so its accessors do not panic on invalid contents: an
@@ -240,7 +247,7 @@ impl<'a> BlockView<'a> {
 
     /// The offset of version `v`'s entry in the heap, or the heap's size if there is no such version.
     #[inline]
-    pub(super) fn entry_start(&self, v: usize) -> u32 {
+    pub(in crate::mvcc) fn entry_start(&self, v: usize) -> u32 {
         self.block.places.get(v).map_or(self.block.heap.len() as u32, |place| place.at.to_native())
     }
 
@@ -311,16 +318,8 @@ impl<'a> BlockView<'a> {
             Err(_) => return Err(0),
         };
         let wanted = hint(key, skip);
-        // Find the group in `tops`, and then the hint in that group. Both steps count the lower
-        // hints instead of doing a binary search: the loads are then independent, so the CPU
-        // fetches their cache lines in parallel.
-        let below = |hints: &[ArchivedU32]| {
-            hints.iter().map(|h| u32::from(h.to_native() < wanted)).sum::<u32>() as usize
-        };
         let hints = self.block.hints.as_slice();
-        let group_start = (GROUP * below(self.block.tops.as_slice())).min(hints.len());
-        let mut low =
-            group_start + below(&hints[group_start..hints.len().min(group_start + GROUP)]);
+        let mut low = self.first_in_group(self.group_start(wanted), wanted);
         // The keys in `low..high` have the wanted hint. Usually there is at most one.
         let has_hint = |k: usize| hints.get(k).is_some_and(|h| h.to_native() == wanted);
         let mut high = low + usize::from(has_hint(low));
@@ -336,6 +335,33 @@ impl<'a> BlockView<'a> {
             }
         }
         Err(low)
+    }
+
+    /// The hint that `key` has in this block, if it starts with the common prefix.
+    #[inline]
+    pub(in crate::mvcc) fn hint_of(&self, key: &[u8]) -> u32 {
+        hint(key, (self.block.skip.to_native() as usize).min(key.len()))
+    }
+
+    /// The index of the first key in the first group that has a hint of at least `wanted`.
+    #[inline]
+    pub(in crate::mvcc) fn group_start(&self, wanted: u32) -> usize {
+        (GROUP * count_below(&self.block.tops, wanted)).min(self.keys())
+    }
+
+    /// The index of the first key from `group_start` on whose hint is at least `wanted`.
+    #[inline]
+    pub(in crate::mvcc) fn first_in_group(&self, group_start: usize, wanted: u32) -> usize {
+        let group = &self.block.hints[group_start..self.keys().min(group_start + GROUP)];
+        group_start + count_below(group, wanted)
+    }
+
+    pub(in crate::mvcc) fn first_key(&self) -> &'a [u8] {
+        self.first_key
+    }
+
+    pub(in crate::mvcc) fn heap(&self) -> &'a [u8] {
+        &self.block.heap
     }
 
     /// The number of keys before `key`.

@@ -456,6 +456,12 @@ impl Checkpoint {
         self.first_keys.upper_bound(key, &self.blocks).checked_sub(1)
     }
 
+    /// The keys of the block that has `key`, or would have it. There must be a block.
+    #[inline]
+    pub(super) fn keys_near(&self, key: &[u8]) -> block::BlockView<'_> {
+        self.view(self.block_of(key).unwrap_or(0)).keys
+    }
+
     /// The blocks that may hold a key in `range`.
     fn blocks_of(&self, range: &KeyRange) -> std::ops::Range<usize> {
         if range.is_empty() {

@@ -12,7 +12,8 @@ mod tests;
 
 pub(super) use cursor::IndexCursor;
 use leaf::Leaf;
-use node_keys::{FANOUT, NodeKeys};
+use node_keys::FANOUT;
+pub(super) use node_keys::NodeKeys;
 
 use super::search::partition_point;
 use super::slots::{SlotId, Slots};
@@ -119,12 +120,17 @@ impl Index {
 
     #[inline]
     pub(super) fn find(&self, key: &[u8], slots: &Slots) -> Option<SlotId> {
+        let leaf = self.leaf_of(key, slots);
+        leaf.find(key, slots).ok().map(|at| leaf.slot(at))
+    }
+
+    /// The keys of the leaf that has `key`, or would have it. Does not read that leaf.
+    #[inline]
+    pub(super) fn leaf_of(&self, key: &[u8], slots: &Slots) -> &NodeKeys {
         let mut node = &self.root;
         loop {
             match node {
-                Node::Leaf(leaf) => {
-                    return leaf.keys.find(key, slots).ok().map(|at| leaf.keys.slot(at));
-                }
+                Node::Leaf(leaf) => return &leaf.keys,
                 Node::Inner(inner) => node = &inner.children[inner.child(key, slots)],
             }
         }

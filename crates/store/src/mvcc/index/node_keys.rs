@@ -23,7 +23,7 @@ const PREFETCH_KEYS: usize = 8;
 ///
 /// Real keys share long prefixes, so their first four bytes would all be equal. A search compares
 /// the hints, and the common prefix against one key. It reads other keys only to break ties.
-pub(super) struct NodeKeys {
+pub(in crate::mvcc) struct NodeKeys {
     len: u32,
     skip: u32,
     hints: [u32; FANOUT],
@@ -58,6 +58,27 @@ impl NodeKeys {
         end
     }
 
+    /// Reads one word of each cache line that a search needs first.
+    #[inline]
+    pub(in crate::mvcc) fn prefetch_hints(&self) {
+        std::hint::black_box(self.hints.iter().step_by(16).fold(self.len, |all, hint| all ^ hint));
+    }
+
+    /// The slot of a key that [`NodeKeys::find`] probably reads. The node must not be empty.
+    #[inline]
+    pub(in crate::mvcc) fn slot_to_compare(&self, key: &[u8]) -> SlotId {
+        let hint = hint(key, (self.skip as usize).min(key.len()));
+        let low = self.count_below(hint);
+        self.slots[if self.hints[..self.len()].get(low) == Some(&hint) { low } else { 0 }]
+    }
+
+    /// Counts the lower hints instead of using a binary search. The loads are then independent, so
+    /// the CPU fetches the node's cache lines in parallel.
+    #[inline]
+    fn count_below(&self, hint: u32) -> usize {
+        self.hints[..self.len()].iter().map(|h| u32::from(*h < hint)).sum::<u32>() as usize
+    }
+
     /// Returns the index of `key`, or `Err` with where to insert it.
     #[inline]
     pub(super) fn find(&self, key: &[u8], slots: &Slots) -> Result<usize, usize> {
@@ -69,9 +90,7 @@ impl NodeKeys {
         }
         let hint = hint(key, skip);
         let hints = &self.hints[..len];
-        // Count the lower hints instead of using a binary search. The loads are then independent,
-        // so the CPU fetches the node's cache lines in parallel.
-        let mut low = hints.iter().map(|h| u32::from(*h < hint)).sum::<u32>() as usize;
+        let mut low = self.count_below(hint);
         // The keys in `low..high` have the same hint as `key`. Usually there is at most one.
         let mut high = match hints[low..] {
             [_, second, ..] if second == hint => hints.partition_point(|h| *h <= hint),
