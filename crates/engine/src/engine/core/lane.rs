@@ -148,7 +148,8 @@ impl LaneState {
     /// The caller sets `keeps_all` while the entries of all lanes fit in their memory budget. Members
     /// that are left behind never count: the deletion that lets one return may be too large for it.
     pub fn update_replicated(&mut self, keeps_all: bool, memory: &MemoryUse) {
-        self.replicated_index = u64::MAX;
+        // A member may be added before the next tick, and then needs the later entries.
+        self.replicated_index = self.group.last_index();
         for (member, matched) in self.group.followers() {
             let ticks = self.silent_ticks.entry(member).or_default();
             *ticks = if self.group.has_heard_from(member) { 0 } else { ticks.saturating_add(1) };

@@ -25,6 +25,20 @@ fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
     assert_eq!(node.engines[0].core.members.configuration.directory_ids, [(1, 71), (2, 72)].into());
 }
 
+/// It copies a checkpoint of about that time, and would otherwise need a second one.
+#[test]
+fn entries_are_retained_for_a_new_member_from_the_moment_it_is_added() {
+    let mut node = Node::new(1, 1);
+    node.tick(1000);
+    let new = pb::Member { id: 2, is_learner: true, ..Default::default() };
+    node.call(0, Request::Members(MemberChange::Add(new))).expect("a new member");
+    let added_index = node.engines[0].core.lanes[0].group.last_index();
+    for _ in 0..3 {
+        node.put(0, "a", "1");
+    }
+    assert!(node.engines[0].core.lanes[0].group.evicted_index() <= added_index);
+}
+
 #[test]
 fn a_single_member_records_no_directory_id() {
     let mut node = Node::new(1, 1);
