@@ -85,9 +85,9 @@ impl Writers {
 
     /// Stops the writers. Checks that each of the members in `through` returns everything that was
     /// acknowledged.
-    pub fn end(self, cluster: &Cluster, through: &[usize]) {
+    pub fn end(mut self, cluster: &Cluster, through: &[usize]) {
         self.shared.should_stop.store(true, SeqCst);
-        self.threads.into_iter().for_each(|thread| thread.join().expect("a writer panicked"));
+        self.threads.drain(..).for_each(|thread| thread.join().expect("a writer panicked"));
         let acknowledged = self.shared.acknowledged.lock().unwrap();
         assert!(!acknowledged.is_empty());
         for at in through {
@@ -101,6 +101,13 @@ impl Writers {
                 assert_eq!(found.get(key), Some(revision), "{key} through m{at}");
             }
         }
+    }
+}
+
+/// The writers of a test that has failed would otherwise keep the CPUs busy during all later ones.
+impl Drop for Writers {
+    fn drop(&mut self) {
+        self.shared.should_stop.store(true, SeqCst);
     }
 }
 
