@@ -17,7 +17,7 @@ use cored_store::redo::Configuration;
 use cored_store::standby::is_fence;
 use cored_store::tenants::Kind;
 use cored_store::txn::{self, TxnError};
-use cored_store::types::{LeaseId, Revision};
+use cored_store::types::{KeyRange, LeaseId, Revision};
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
@@ -37,6 +37,8 @@ pub(super) struct Window<'a> {
     pub(super) memberships: Vec<&'a Configuration>,
     /// For a renewal, the revocations that were logged but not in effect when it was sent.
     pub(super) revocations: Vec<Revocation>,
+    /// For a search of leases, the other requests that are in progress.
+    pub(super) concurrent: Vec<&'a Request>,
     pub(super) lanes: usize,
     /// Whether a member has been short of memory or disk space, or has failed to read a value.
     pub(super) was_impaired: bool,
@@ -201,7 +203,16 @@ impl Window<'_> {
     /// A search of leases sees uncommitted writes, so it must find only the forbidden keys that
     /// nothing has written since.
     fn may_pass_search(&self) -> bool {
-        self.forbidden_keys().all(|key| self.changing_keys().any(|changing| changing == key))
+        self.forbidden_keys().all(|key| {
+            self.changing_keys().any(|changing| changing == key) || self.is_being_written(key)
+        })
+    }
+
+    /// A shard applies a write before it is logged, and the log can wait behind the parts of a large
+    /// revision. The history does not have such a write yet.
+    fn is_being_written(&self, key: &[u8]) -> bool {
+        let mut txns = self.concurrent.iter().filter_map(|request| as_txn(request));
+        txns.any(|txn| may_write(&txn, key))
     }
 
     /// The forbidden keys that the request's leases had when it was sent.
@@ -359,4 +370,17 @@ pub(super) fn needs_leader(request: &Request) -> bool {
         | Request::Defragment => false,
         _ => true,
     }
+}
+
+/// Whether a branch of `txn` puts or deletes `key`.
+fn may_write(txn: &pb::TxnRequest, key: &[u8]) -> bool {
+    use pb::request_op::Request as Op;
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Op::RequestPut(put)) => put.key == key,
+        Some(Op::RequestDeleteRange(delete)) => {
+            KeyRange::from_request(&delete.key, &delete.range_end).contains(key)
+        }
+        Some(Op::RequestTxn(nested)) => may_write(nested, key),
+        Some(Op::RequestRange(_)) | None => false,
+    })
 }

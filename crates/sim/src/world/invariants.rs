@@ -240,6 +240,10 @@ impl World {
             let reached = self.members[place.0].order.position();
             points = &points[..points.partition_point(|point| point.at <= reached).max(1)];
         }
+        let mut concurrent = Vec::new();
+        if matches!(request, Request::CheckLeaseKeys { .. } | Request::CheckedKeepAlive { .. }) {
+            concurrent.extend(requests.keys().filter_map(|id| self.checker.request(*id)));
+        }
         let window = Window {
             request,
             permit,
@@ -247,6 +251,7 @@ impl World {
             history,
             memberships,
             revocations,
+            concurrent,
             lanes: self.lanes.into(),
             was_impaired: self.was_full
                 || self.has_lacked_memory
