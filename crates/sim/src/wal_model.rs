@@ -146,8 +146,7 @@ impl WalModel {
             _ if message.reject => true,
             MessageType::MsgRequestVote => log.has_vote(message.term, Some(message.from)),
             MessageType::MsgRequestVoteResponse => log.has_vote(message.term, Some(message.to)),
-            // A copied checkpoint makes the term of its cut durable without a record.
-            MessageType::MsgHeartbeatResponse => log.term.max(log.cut.term) >= message.term,
+            MessageType::MsgHeartbeatResponse => log.term >= message.term,
             MessageType::MsgAppendResponse => {
                 log.term > message.term || log.last() >= message.index
             }
@@ -219,6 +218,11 @@ impl LaneLog {
             memberships: Vec::new(),
         };
         lane.records().for_each(|record| log.add(&record, u64::MAX));
+        // A copied checkpoint makes the term of its cut durable without a record.
+        if log.term < cut.term {
+            log.term = cut.term;
+            log.vote = 0;
+        }
         log
     }
 
