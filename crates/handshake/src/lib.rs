@@ -22,6 +22,7 @@ mod cluster_info;
 mod hello;
 mod init;
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
@@ -46,8 +47,9 @@ pub struct Greeter {
     durable_version: u64,
     /// The cluster version.
     version: Release,
-    /// A membership received after the hellos, with its sender.
-    received: Option<(u64, Arc<Configuration>)>,
+    /// The newest membership received after the hellos, with each of its senders: the last one, and
+    /// the earlier ones that it lists. A removed member counts them.
+    received: VecDeque<(u64, Arc<Configuration>)>,
     /// Lane 0's term, once the engine has reported it.
     term: Option<u64>,
 }
@@ -85,7 +87,7 @@ impl Greeter {
             durable_version: list.version,
             list,
             version: Release::OLDEST,
-            received: None,
+            received: VecDeque::new(),
             term: None,
         }
     }
@@ -169,12 +171,12 @@ impl Greeter {
 
     fn exchange(&self, own: &Hello, theirs: &Hello) -> Exchange {
         // A member that rejects a peer as unknown sends its membership even if the versions are
-        // equal. The peer may have been removed, and exits only when another member tells it so.
+        // equal. The peer may have been removed, and exits only when the others tell it so.
         let sends = |from: &Hello, to: &Hello| {
             from.has_newer_list(to) || from.list == to.list && from.is_unknown_member()
         };
         if sends(own, theirs) {
-            // A removed member exits on receiving it, so its vote must not be needed again (R14).
+            // A removed member may exit on receiving it, so its vote must not be needed again (R14).
             let is_safe = self.durable_version >= self.list.version
                 || self.list.members.iter().any(|member| member.id == theirs.from);
             probe_if("a handshake withholds a removal that is not durable", !is_safe);
@@ -211,19 +213,24 @@ impl Greeter {
         checked.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
         let is_older =
             |held: &Configuration| held.incarnation == list.incarnation && held.replaces(&list);
-        if !self.received.as_ref().is_some_and(|(_, held)| is_older(held)) {
-            self.received = Some((from, list));
+        if self.received.iter().any(|(_, held)| is_older(held)) {
+            return Ok(());
+        }
+        let is_listed = |id: u64| list.members.iter().any(|member| member.id == id);
+        self.received.retain(|(sender, held)| *held == list && is_listed(*sender));
+        if self.received.iter().all(|(sender, _)| *sender != from) {
+            self.received.push_back((from, list));
         }
         Ok(())
     }
 
-    /// Returns the last membership received, and its sender, to pass to the engine. Every call
-    /// returns it again until the engine has adopted it, because a deposed leader ignores it until
+    /// Returns the newest membership received, and its next sender, to pass to the engine. The calls
+    /// return it again until the engine has adopted it, because a deposed leader ignores it until
     /// it steps down.
     pub fn offer_received(&mut self) -> Option<(u64, Arc<Configuration>)> {
-        let offered = self.received.take()?;
+        let offered = self.received.pop_front()?;
         if offered.1.replaces(&self.list) {
-            self.received = Some(offered.clone());
+            self.received.push_back(offered.clone());
         }
         Some(offered)
     }
@@ -269,6 +276,17 @@ mod tests {
                 assert_eq!(two.accept(hello(&one, 2)).exchange, Exchange::Receive);
             }
         }
+    }
+
+    #[test]
+    fn each_member_that_has_sent_the_membership_is_reported_once() {
+        let mut removed = greeter(9);
+        let bytes = greeter(1).cluster_info();
+        for from in [7, 1, 8, 2, 1] {
+            removed.receive(from, &bytes).expect("a valid membership");
+        }
+        let offers = std::iter::from_fn(|| removed.offer_received());
+        assert_eq!(offers.map(|(from, _)| from).take(5).collect::<Vec<_>>(), [1, 2]);
     }
 
     #[test]

@@ -250,7 +250,7 @@ impl LogWriter {
         }
     }
 
-    /// On the coordinator, tells a removed `member` to exit, by sending it the membership. Does
+    /// On the coordinator, tells `member` of its removal, by sending it the membership. Does
     /// nothing if `member` has not been removed. The message waits until this member's log durably
     /// records the membership as committed. Otherwise this member could restart with the old
     /// membership, and need the vote of a member that has exited (R14).

@@ -40,6 +40,7 @@ pub mod wait_queue;
 pub mod waits;
 pub mod work;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cored_store::cluster::MemberLabel;
@@ -109,6 +110,8 @@ pub(super) struct Core {
     pub(super) lifecycle: Lifecycle,
     role: RoleState,
     pub(super) leadership: Leadership,
+    /// On the coordinator, the voters that have told this member of its removal.
+    pub(super) removal_notices: BTreeSet<u64>,
 
     // The requests and operations in progress.
     pub(super) replies: Replies,
@@ -163,6 +166,7 @@ impl Core {
             lifecycle: Lifecycle::default(),
             role: RoleState::default(),
             leadership: Leadership::default(),
+            removal_notices: BTreeSet::new(),
             replies: Replies::new(),
             waiting: WaitQueue::default(),
             value_reads: ValueReads::default(),

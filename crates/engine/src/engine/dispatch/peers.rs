@@ -49,7 +49,7 @@ impl Engine {
         }
         match message {
             PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
-            PeerMessage::Members(theirs) => members::receive_members(core, &theirs, fx),
+            PeerMessage::Members(theirs) => members::receive_members(core, from, &theirs, fx),
             PeerMessage::Space { is_disk_full, is_memory_full, index_bytes_max } => {
                 let stored_bytes_max = index_bytes_max;
                 let report = SpaceReport { is_disk_full, is_memory_full, stored_bytes_max };

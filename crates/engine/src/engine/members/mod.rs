@@ -592,11 +592,10 @@ pub fn share_with_silent_peers(core: &Core, fx: &mut Effects) {
     }
 }
 
-/// Adopts a peer's configuration if it is newer, unless this member leads. A removed member exits
-/// only when a peer says so, because its own log does not show whether the others still need its
-/// vote.
-pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Effects) {
-    let own = &core.members.configuration;
+/// Adopts the configuration of the peer `from` if it is newer, unless this member leads. One that
+/// omits this member is a notice of its removal.
+pub fn receive_members(core: &mut Core, from: u64, theirs: &Arc<Configuration>, fx: &mut Effects) {
+    let own = Arc::clone(&core.members.configuration);
     if theirs.incarnation != own.incarnation && theirs.incarnation != 0 && own.incarnation != 0 {
         // The configuration belongs to another cluster. Incarnation 0 means not assigned yet.
         return;
@@ -606,12 +605,26 @@ pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Ef
     // IDs yet, so it never replaces one that has them. The versions are therefore compared too.
     let is_new = theirs.version >= own.version && !own.replaces(theirs);
     if is_new && theirs.members.iter().all(|member| member.id != core.members.id) {
-        fx.rare.push(Effect::Removed);
+        receive_removal_notice(core, from, &Voters::from(&**theirs).voters, fx);
     }
     // A leader must not adopt a peer's configuration. It would apply the new quorum to
     // acknowledgements given under the old one, while the others may already have a new leader.
-    probe_if("a leader receives a newer membership", core.is_leading() && theirs.replaces(own));
+    probe_if("a leader receives a newer membership", core.is_leading() && theirs.replaces(&own));
     if !core.is_leading() && !core.lanes.first().is_some_and(|lane| lane.group.is_leader()) {
         send_configuration(core, (**theirs).clone(), fx);
+    }
+}
+
+/// Makes this member exit once half of the remaining `voters` have told it of its removal. Each has
+/// logged that the removal is committed, so every quorum of them includes one that knows. Until then,
+/// those that know could be lost, and the others would still count this member toward their quorum.
+/// It therefore keeps running, and passes the new configuration on to them (R14).
+fn receive_removal_notice(core: &mut Core, from: u64, voters: &[u64], fx: &mut Effects) {
+    core.removal_notices.insert(from);
+    core.removal_notices.retain(|member| voters.contains(member));
+    if 2 * core.removal_notices.len() >= voters.len() {
+        fx.rare.push(Effect::Removed);
+    } else {
+        probe("a removed member waits for more notices");
     }
 }
