@@ -217,7 +217,11 @@ impl Greeter {
             return Ok(());
         }
         let is_listed = |id: u64| list.members.iter().any(|member| member.id == id);
-        self.received.retain(|(sender, held)| *held == list && is_listed(*sender));
+        // The names and client URLs in one version can differ between its senders.
+        let is_same = |held: &Configuration| {
+            held.incarnation == list.incarnation && held.version == list.version
+        };
+        self.received.retain(|(sender, held)| is_same(held) && is_listed(*sender));
         if self.received.iter().all(|(sender, _)| *sender != from) {
             self.received.push_back((from, list));
         }
