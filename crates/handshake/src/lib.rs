@@ -47,7 +47,7 @@ pub struct Greeter {
     durable_version: u64,
     /// The cluster version.
     version: Release,
-    /// The newest membership received after the hellos, with each of its senders: the last one, and
+    /// The latest membership received after the hellos, with each of its senders: the last one, and
     /// the earlier ones that it lists. A removed member counts them.
     received: VecDeque<(u64, Arc<Configuration>)>,
     /// Lane 0's term, once the engine has reported it.
@@ -228,7 +228,7 @@ impl Greeter {
         Ok(())
     }
 
-    /// Returns the newest membership received, and its next sender, to pass to the engine. The calls
+    /// Returns the latest membership received, and its next sender, to pass to the engine. The calls
     /// return it again until the engine has adopted it, because a deposed leader ignores it until
     /// it steps down.
     pub fn offer_received(&mut self) -> Option<(u64, Arc<Configuration>)> {

@@ -27,6 +27,7 @@
 //! logged lane 0's no-op has also logged that the change is committed. A quorum therefore remembers
 //! the change after a restart, and the operator may move or stop the member that it concerns.
 
+mod removal;
 pub mod roster;
 mod round;
 
@@ -605,33 +606,12 @@ pub fn receive_members(core: &mut Core, from: u64, theirs: &Arc<Configuration>, 
     // IDs yet, so it never replaces one that has them. The versions are therefore compared too.
     let is_new = theirs.version >= own.version && !own.replaces(theirs);
     if is_new && theirs.members.iter().all(|member| member.id != core.members.id) {
-        receive_removal_notice(core, from, theirs, fx);
+        removal::receive_notice(core, from, theirs, fx);
     }
     // A leader must not adopt a peer's configuration. It would apply the new quorum to
     // acknowledgements given under the old one, while the others may already have a new leader.
     probe_if("a leader receives a newer membership", core.is_leading() && theirs.replaces(&own));
     if !core.is_leading() && !core.lanes.first().is_some_and(|lane| lane.group.is_leader()) {
         send_configuration(core, (**theirs).clone(), fx);
-    }
-}
-
-/// Makes this member exit once half of the remaining voters have told it of its removal. Each has
-/// logged that the removal is committed, so every quorum of them includes one that knows. Until then,
-/// those that know could be lost, and the others would still count this member toward their quorum.
-/// It therefore keeps running, and passes the new configuration on to them (R14).
-///
-/// A member whose address belongs to a successor exits at once, because it keeps that one out. Either
-/// its removal was complete before the successor was added, or it was replaced because it was lost.
-fn receive_removal_notice(core: &mut Core, from: u64, theirs: &Configuration, fx: &mut Effects) {
-    let own = core.members.configuration.members.iter().find(|it| it.id == core.members.id);
-    let has_successor =
-        own.is_some_and(|own| theirs.members.iter().any(|it| roster::shares_url(it, own)));
-    let voters = Voters::from(theirs).voters;
-    core.removal_notices.insert(from);
-    core.removal_notices.retain(|member| voters.contains(member));
-    if has_successor || 2 * core.removal_notices.len() >= voters.len() {
-        fx.rare.push(Effect::Removed);
-    } else {
-        probe("a removed member waits for more notices");
     }
 }

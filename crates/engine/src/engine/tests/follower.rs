@@ -581,23 +581,6 @@ fn a_new_member_is_not_removed_by_a_membership_from_before_it_was_added() {
 }
 
 #[test]
-fn a_removed_member_exits_only_once_every_quorum_knows_of_its_removal() {
-    let list = |version, ids: &[u64]| {
-        let members = ids.iter().map(|id| pb::Member { id: *id, ..pb::Member::default() });
-        Configuration { version, members: members.collect(), ..Configuration::default() }
-    };
-    let mut node = Node::start_among(list(1, &[1, 2, 3, 4]), 1, 1, vec![Vec::new()], None);
-    let notice = || PeerMessage::Members(Arc::new(list(2, &[2, 3, 4])));
-    for from in [2, 2, 9] {
-        node.hear(from, notice());
-        assert!(!node.is_removed, "if 2 is lost, 3 and 4 are two of four voters for all they know");
-    }
-    assert_eq!(node.engines[0].core.members.configuration.version, 2, "it can tell them");
-    node.hear(3, notice());
-    assert!(node.is_removed);
-}
-
-#[test]
 fn a_leader_changes_its_quorum_only_by_its_own_log() {
     let mut node = following(None);
     let members = three().members.into_iter().filter(|member| member.id != 3).collect();
