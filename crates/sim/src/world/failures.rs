@@ -80,10 +80,11 @@ impl World {
         self.members[member].clock = Clock { started_ms: self.now_ms, drift_ppm };
         let known = match self.members[member].start(self.plan, &mut self.random) {
             // It has logged a well-formed entry that was sent for the wrong lane, or with a wrong
-            // term that contradicts its checkpoint. Rejecting that log is all it can do, so the run
-            // ends.
+            // term that contradicts its checkpoint, or the epoch of a leader that had logged such an
+            // entry. Rejecting that log is all it can do, so the run ends.
             Err(Error::Recover(
                 RecoverError::Order { .. }
+                | RecoverError::Epoch(_)
                 | RecoverError::Lane {
                     source: CorruptLane::Truncated { .. } | CorruptLane::Gap { .. },
                     ..
