@@ -215,4 +215,5 @@ def main():
             shell.wait()
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -5,8 +5,8 @@
 #       imageRepository: registry.example
 #       imageTag: 0.8.0-root
 #
-# Do not install this file: `kubeadm upgrade` regenerates the manifest from the ClusterConfiguration. To migrate from etcd,
-# change the image there and in your manifest, and keep the directory /var/lib/etcd. ../README.md has the steps.
+# Do not install this file: `kubeadm upgrade` regenerates the manifest from the ClusterConfiguration. ../README.md has the
+# steps that migrate one node or three from etcd, and that end with this manifest.
 apiVersion: v1
 kind: Pod
 metadata:

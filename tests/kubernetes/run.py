@@ -19,9 +19,7 @@ seen each exactly once.
 import http.client
 import json
 import os
-import shutil
 import signal
-import ssl
 import subprocess
 import sys
 import tempfile
@@ -31,44 +29,13 @@ import time
 HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path.insert(0, os.path.join(HERE, ".."))
 import harness
+from api import TOKEN, Api, find_binary
 from harness import Cluster, Process, call, free_ports, member_flags, print_log_tails, url
 
 TIMEOUT_S = 90
-TOKEN = "kubernetes-test"
 STARTED = []
 ETCD = os.path.join(HERE, "../../target/clients/server")
 CORED = os.path.abspath(sys.argv[1] if len(sys.argv) > 1 else os.path.join(HERE, "../../target/debug/cored"))
-
-
-def find_binary(name):
-    found = shutil.which(name, path=os.environ.get("KUBERNETES_BIN", os.environ["PATH"]))
-    return found or sys.exit(f"{name} is neither in PATH nor in KUBERNETES_BIN; see the top of {sys.argv[0]}")
-
-
-class Api:
-    """One connection to the API server."""
-
-    def __init__(self, port):
-        self.port, self.connection = port, None
-
-    def open(self, method, path, body=None, timeout=30):
-        context = ssl.create_default_context()
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        if self.connection is None:
-            self.connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=timeout, context=context)
-        headers = {"authorization": f"Bearer {TOKEN}", "content-type": "application/json"}
-        self.connection.request(method, path, body and json.dumps(body), headers)
-        return self.connection.getresponse()
-
-    def call(self, method, path, body=None):
-        """Returns the status and the body. The status is 0 if there is no response."""
-        try:
-            response = self.open(method, path, body)
-            text = response.read()
-            return response.status, json.loads(text) if text.startswith(b"{") else text
-        except (OSError, http.client.HTTPException):
-            self.connection = None
-            return 0, None
 
 
 def until(what, check):

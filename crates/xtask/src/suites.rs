@@ -86,6 +86,7 @@ const YAML: Need = Need {
     steps: &["python3 -c 'import yaml' || python3 -m pip install --user pyyaml"],
 };
 const CHROMIUM: Need = Need { name: "chromium", steps: &["debian chromium chromium"] };
+const CURL: Need = Need { name: "curl", steps: &["debian curl curl"] };
 const CXX: Need = Need { name: "c++", steps: &["debian c++ g++"] };
 const IP: Need = Need { name: "ip", steps: &["debian ip iproute2"] };
 const MAN: Need = Need { name: "man", steps: &["debian man man-db"] };
@@ -278,6 +279,13 @@ pub const SUITES: &[Suite] = &[
         steps: &[
             "KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/run.py target/debug/cored",
         ],
+    },
+    Suite {
+        name: "kubeadm",
+        about: "the guide that migrates three kubeadm nodes from etcd, while a client writes and watches",
+        mode: Mode::Foreground,
+        needs: &[ROOT, IP, CURL, YAML, DEBUG, ETCD, API_SERVER],
+        steps: &["KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/kubeadm.py target/debug"],
     },
     Suite {
         name: "programs",
