@@ -108,7 +108,10 @@ impl Backpressure {
 /// the budget. Otherwise they are charged to it.
 pub fn drops_entries(core: &Core, message: &PeerMessage) -> bool {
     let budget = core.order.write_budget();
-    let Some(bytes_per_s) = budget.bytes_per_s() else { return false };
+    let bytes_per_s = budget.bytes_per_s();
+    if bytes_per_s.is_none() && core.is_restored() {
+        return false;
+    }
     let entry_bytes = message.entry_bytes();
     if core.is_leading() || entry_bytes == 0 {
         return false;
@@ -123,8 +126,13 @@ pub fn drops_entries(core: &Core, message: &PeerMessage) -> bool {
     // A member without any memory left takes no versions, however small: it must be able to start
     // with whatever it has accepted.
     let bytes = message.version_bytes();
-    if entry_bytes <= SMALL_ENTRIES_BYTES && (bytes_per_s > 0 || bytes == entry_bytes) {
+    if entry_bytes <= SMALL_ENTRIES_BYTES && (bytes_per_s != Some(0) || bytes == entry_bytes) {
         return false;
+    }
+    // The budget knows only the versions that are applied. Until the member has replayed its logs, it
+    // cannot tell whether they leave room for more, and each restart would add to them.
+    if !core.is_restored() {
+        return true;
     }
     probe("a follower throttles entries");
     budget.grant(core.now_ms());

@@ -291,6 +291,10 @@ fn a_follower_accepts_no_more_than_it_can_start_with() {
     assert_eq!(append(&mut node, 1, 100), 1, "it has no versions");
     node.turn(0, vec![Input::Memory(Memory::ample(8 << 20))]);
     assert_eq!(append(&mut node, 2, 10_000), 2);
+    // During a replay, the member does not know yet how much memory its logs take.
+    node.engines[0].core.lifecycle = Default::default();
+    assert_eq!(append(&mut node, 3, 10_000), 2);
+    assert_eq!(append(&mut node, 3, 10_000), 3, "the replay has ended");
 }
 
 /// Dropping entries is safe: the leader resends them, or this member copies a checkpoint.
