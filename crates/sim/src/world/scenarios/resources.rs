@@ -63,8 +63,9 @@ impl World {
                 self.fill(member);
             }
         }
-        let full: Vec<usize> =
-            order.iter().copied().filter(|at| self.members[*at].is_full).collect();
+        // The first one may just have restarted, which frees its disks.
+        let is_full = |at: &usize| *at == first || self.members[*at].is_full;
+        let full: Vec<usize> = order.iter().copied().filter(is_full).collect();
         self.write_until(false, &full)?;
         self.network.repair();
         let trace = self.trace();
