@@ -19,6 +19,12 @@ impl World {
             cores.all(|core| has_finished(&core.engine))
         })?;
         self.run_until_idle()?;
+        // The usage of a prefix counts a write from its evaluation on. If a message with that write was
+        // lost, nothing has work until the next tick, although the write is not committed.
+        while self.has_uncommitted_write() {
+            self.work_until("a write is not committed", |world| !world.has_uncommitted_write())?;
+            self.run_until_idle()?;
+        }
         for member in self.present() {
             // An idle core's own position can be behind the member's.
             let Member { order, cores, .. } = &self.members[member];
@@ -27,6 +33,11 @@ impl World {
             expect_equal("the loans of an idle member", &order.usage().memory.lent_bytes(), &0)?;
         }
         Ok(())
+    }
+
+    fn has_uncommitted_write(&self) -> bool {
+        let order = self.leader().map(|leader| &self.members[leader].order);
+        order.is_some_and(|order| order.counter().revision > order.watermark())
     }
 }
 
