@@ -16,6 +16,7 @@ use futures_lite::future::or;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
+use super::fields::{Fields, Piece};
 use super::{ClusterIdentity, ClusterPin, Endpoint, Error, RANGE_STREAM, Settings};
 
 /// Minimum interval between keepalive pings, as in etcd's clients. Members disconnect clients that
@@ -162,6 +163,23 @@ impl Stream {
         let next = self.call.next().await;
         self.check_cluster(next.as_ref().ok().and_then(Option::as_deref))?;
         next.map_err(call_error)
+    }
+
+    /// Like [`Stream::next_encoded`], for one field of a message. `fields` keeps what has arrived of the
+    /// next ones.
+    pub(crate) async fn next_piece(&mut self, fields: &mut Fields) -> Result<Option<Piece>, Error> {
+        loop {
+            if let Some(piece) = fields.take()? {
+                if let Piece::Field(field) = &piece {
+                    self.check_cluster(Some(field))?;
+                }
+                return Ok(Some(piece));
+            }
+            let chunk = self.call.next_chunk().await;
+            self.check_cluster(None)?;
+            let Some(chunk) = chunk.map_err(call_error)? else { return Ok(None) };
+            fields.push(&chunk);
+        }
     }
 
     pub(crate) fn has_stated_identity(&self) -> bool {

@@ -10,6 +10,7 @@
 //! - `pin`: the cluster to which a client belongs
 //! - `connection`: gRPC over a single connection
 //! - `endpoint`: addresses and sockets
+//! - `fields`: reads a large message one field at a time
 //! - `page`: reads the response to an HTTP/1 request
 //! - `probe`: finds out whether a member serves, and why not
 //! - `revisions`: streams a cluster's changes, one revision at a time
@@ -22,6 +23,7 @@ mod connect;
 mod connection;
 pub mod discovery;
 mod endpoint;
+mod fields;
 mod page;
 mod pin;
 mod probe;

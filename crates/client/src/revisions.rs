@@ -12,6 +12,7 @@
 //! It does not reconnect, because another server may have another history. That is up to the feed.
 
 use std::collections::VecDeque;
+use std::mem;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -19,29 +20,32 @@ use cored_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRespons
 pub use cored_proto::history::{ALL, Changes, Error, read_at};
 use cored_proto::mvccpb::Event;
 use cored_proto::sizes::{NO_MEMORY, TOO_LARGE};
+use prost::Message as _;
 use tokio::time::timeout;
 
+use super::fields::{Fields, Piece};
 use super::{Client, Error as CallError, Stream};
 
 /// How long `compacted` waits for the server to cancel its watch from revision 1.
 const COMPACTED_WAIT: Duration = Duration::from_secs(1);
 
-/// The largest unfragmented watch response accepted. Fragments are requested only after a response
-/// was too large, because etcd takes quadratic time to build them: minutes for a deletion of about
-/// 100,000 keys.
-const UNFRAGMENTED_BYTES_MAX: usize = 512 << 20;
-
-/// Reads a source's revisions. Memory use is bounded by the largest revision or response.
+/// Reads a source's revisions. It holds one revision at a time, however many a response has.
 pub struct Revisions {
     client: Rc<Client>,
     /// The last revision that was returned.
     last: i64,
-    stream: Option<Stream>,
+    stream: Option<(Stream, Fields)>,
+    /// The fields of the response that is arriving, except for its events.
+    response: WatchResponse,
     /// Events received but not yet returned.
     arrived: VecDeque<Event>,
+    /// Whether the response that is arriving has had an event.
+    has_events: bool,
     /// Whether the last event in `arrived` completes its revision.
     is_complete: bool,
-    /// `Some` while fragments are requested: the last revision read before the oversized response.
+    /// `Some` while fragments are requested: the last revision read before a response was too large for
+    /// the source. They are a last resort, because etcd takes quadratic time to build them: minutes for
+    /// a deletion of about 100,000 keys.
     fragments_after: Option<i64>,
 }
 
@@ -53,7 +57,9 @@ impl Revisions {
             client,
             last,
             stream: None,
+            response: WatchResponse::default(),
             arrived: VecDeque::new(),
+            has_events: false,
             is_complete: false,
             fragments_after: None,
         };
@@ -82,31 +88,44 @@ impl Revisions {
                 self.fragments_after = None;
                 self.stream = None;
             }
-            let Some(stream) = &mut self.stream else {
+            let Some((stream, fields)) = &mut self.stream else {
                 self.open().await?;
                 continue;
             };
-            let next = stream.next::<WatchResponse>().await;
+            let next = stream.next_piece(fields).await;
             if self.fragments_after.is_none() && is_too_large(&next) {
                 self.stream = None;
                 self.fragments_after = Some(self.last);
                 continue;
             }
-            let response = next?.ok_or_else(|| CallError::Broken("the watch was closed".into()))?;
-            if response.canceled {
-                return Err(match response.compact_revision {
-                    0 => Error::Ended(response.cancel_reason),
-                    compacted => Error::Compacted { next: self.last + 1, compacted },
-                });
-            }
-            if response.events.iter().any(|it| it.kv.is_none()) {
+            let piece = next?.ok_or_else(|| CallError::Broken("the watch was closed".into()))?;
+            self.receive(piece)?;
+        }
+    }
+
+    fn receive(&mut self, piece: Piece) -> Result<(), Error> {
+        if let Piece::Field(field) = piece {
+            self.response.merge(field).map_err(|error| CallError::NotGrpc(error.to_string()))?;
+            let Some(event) = self.response.events.pop() else { return Ok(()) };
+            if event.kv.is_none() {
                 return Err(Error::Ended("an event has no key".to_owned()));
             }
-            if !response.events.is_empty() {
-                self.is_complete = !response.fragment;
-                self.arrived.extend(response.events);
-            }
+            self.arrived.push_back(event);
+            self.has_events = true;
+            self.is_complete = false;
+            return Ok(());
         }
+        let response = mem::take(&mut self.response);
+        if response.canceled {
+            return Err(match response.compact_revision {
+                0 => Error::Ended(response.cancel_reason),
+                compacted => Error::Compacted { next: self.last + 1, compacted },
+            });
+        }
+        if mem::take(&mut self.has_events) {
+            self.is_complete = !response.fragment;
+        }
+        Ok(())
     }
 
     /// Pops the first buffered revision if all its events have arrived.
@@ -125,11 +144,7 @@ impl Revisions {
             fragment: self.fragments_after.is_some(),
             ..watch_from(self.last)
         };
-        let mut stream = self.client.watch(create).await?;
-        if self.fragments_after.is_none() {
-            stream.accept(UNFRAGMENTED_BYTES_MAX);
-        }
-        self.stream = Some(stream);
+        self.stream = Some((self.client.watch(create).await?, Fields::default()));
         Ok(())
     }
 }
@@ -139,10 +154,9 @@ fn watch_from(start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest { key: ALL.into(), start_revision, ..<_>::default() }
 }
 
-/// Whether the watch failed because a response was too large for the source or for this client.
-fn is_too_large(next: &Result<Option<WatchResponse>, CallError>) -> bool {
+/// Whether the watch failed because a response was too large for the source.
+fn is_too_large(next: &Result<Option<Piece>, CallError>) -> bool {
     match next {
-        Err(CallError::TooLarge { .. }) => true,
         Err(CallError::Status { message, .. }) => {
             ["message larger than max", TOO_LARGE, NO_MEMORY].iter().any(|it| message.contains(it))
         }

@@ -348,12 +348,31 @@ impl Call {
         self.received.take()
     }
 
+    /// Like [`Call::next`], but returns the bytes as they arrive, with the messages' prefixes. A call
+    /// must use only one of the two.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
+        poll_fn(|cx| {
+            self.poll_send(cx);
+            self.poll_chunk(cx)
+        })
+        .await
+    }
+
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
         self.poll_send(cx);
         loop {
             if let Some(message) = self.received.take()? {
                 return Poll::Ready(Ok(Some(message)));
             }
+            match ready!(self.poll_chunk(cx))? {
+                Some(chunk) => self.received.push(chunk),
+                None => return Poll::Ready(Ok(None)),
+            }
+        }
+    }
+
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
+        loop {
             match self.incoming {
                 Incoming::Head => {
                     let head = ready!(self.client.with(|it| it.poll_response(self.stream, cx)));
@@ -364,7 +383,7 @@ impl Call {
                 Incoming::Body => {
                     let data = ready!(self.client.with(|it| it.poll_data(self.stream, cx)));
                     match data.map_err(|gone| self.client.error(gone))? {
-                        Some(data) => self.received.push(data),
+                        Some(data) => return Poll::Ready(Ok(Some(data))),
                         None => {
                             self.incoming = Incoming::Nothing;
                             let trailers = self.client.with(|it| it.take_trailers(self.stream));
