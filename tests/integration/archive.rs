@@ -21,7 +21,7 @@ use crate::common::wait::{wait_for, wait_until};
 use crate::common::{Process, Server, ServerSetup, grpc};
 
 /// Starts an archiver for the member at `port` and waits until it prints `text`.
-fn archive(directory: &Path, port: u16, text: &str) -> Process {
+pub fn archive(directory: &Path, port: u16, text: &str) -> Process {
     archive_with(directory, &[port], &[], text)
 }
 
@@ -39,7 +39,7 @@ fn list(archive: &Path) -> String {
 }
 
 /// Waits until the archive ends with `revision`.
-fn wait_for_revision(archive: &Path, revision: i64) {
+pub fn wait_for_revision(archive: &Path, revision: i64) {
     wait_until("the archive has the revision", || {
         let listed = list(archive);
         let end = listed.lines().rfind(|line| line.starts_with("restores"));
@@ -48,7 +48,7 @@ fn wait_for_revision(archive: &Path, revision: i64) {
 }
 
 /// Restores a point, and returns its server and what the restore has printed.
-fn try_restore(archive: &Path, flags: &[&str]) -> Result<(Server, String), String> {
+pub fn try_restore(archive: &Path, flags: &[&str]) -> Result<(Server, String), String> {
     let place = ServerSetup::new();
     let peer = format!("http://127.0.0.1:{}", place.peer);
     let mut command = coredctl();
@@ -88,14 +88,14 @@ fn files(archive: &Path, extension: &str) -> Vec<PathBuf> {
     paths
 }
 
-fn stop(mut archiver: Process) {
+pub fn stop(mut archiver: Process) {
     archiver.signal(libc::SIGTERM);
     let (status, log) = archiver.end();
     assert!(status.success(), "{log}");
 }
 
 /// Stops `server`, and restarts it with a copy of `data`.
-fn replace_data(server: &mut Server, data: &Path) {
+pub fn replace_data(server: &mut Server, data: &Path) {
     server.stop();
     fs::remove_dir_all(server.place.data()).expect("removed");
     copy(data, &server.place.data());
@@ -103,7 +103,7 @@ fn replace_data(server: &mut Server, data: &Path) {
 }
 
 /// Returns a copy of the data of `server`, which has its identity.
-fn save_data(server: &mut Server) -> PathBuf {
+pub fn save_data(server: &mut Server) -> PathBuf {
     wait_until("it states its incarnation", || {
         server.call("/v3/maintenance/status", &json!({})).1["coredIncarnation"].is_string()
     });
@@ -204,7 +204,10 @@ fn every_revision_can_be_restored(place: ServerSetup) {
         assert_eq!((lease.granted_ttl, lease.keys.len()), (1234, usize::from(revision > 2)));
     }
     let error = restore_error(directory.path(), &[&at]);
-    assert!(error.contains("Choose a --revision from 7 to 8"), "{error}");
+    assert!(
+        ["before is --revision 7", "after is --revision 8"].iter().all(|it| error.contains(it)),
+        "{error}"
+    );
     stop(archiver);
     let snapshot = fs::metadata(&files(directory.path(), "snapshot")[0]).expect("a file");
     assert_eq!(snapshot.permissions().mode() & 0o077, 0, "it has every secret");

@@ -6,6 +6,7 @@ mod common;
 
 mod abusive_clients;
 mod archive;
+mod archive_gaps;
 mod auth;
 mod bad_input;
 mod blind_tools;

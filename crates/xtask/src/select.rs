@@ -57,7 +57,7 @@ const RULES: &[(&str, &str)] = &[
     ("tests/integration/upgrade", "upgrade"),
     ("tests/integration/same_as_etcd", "same-as-etcd"),
     ("tests/integration/drop_in", "drop-in"),
-    ("tests/integration/follow tests/integration/archive", "migration"),
+    ("tests/integration/follow tests/integration/archive tests/integration/standby_", "migration"),
     ("tests/integration/round_trips tests/integration/standby_", "migration"),
     ("tests/integration/network tests/integration/repair", "network"),
     ("tests/clients/languages/", "languages"),

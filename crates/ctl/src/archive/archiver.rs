@@ -20,9 +20,10 @@ use tokio::time::{Instant, sleep};
 use super::chain::{self, Chain};
 use super::recorder::Recorder;
 use super::report::Freshness;
-use super::search;
+use super::restore_point::RestorePoint;
 use super::target::RestoreTarget;
 use super::upload::{self, Queue, Schedule};
+use super::{merge, search};
 use crate::bucket::{Bucket, Cache};
 use crate::client::{Client, Error as CallError};
 use crate::failure::Failure;
@@ -58,6 +59,7 @@ pub async fn run(
         schedule,
         queue: &queue,
         recorder: None,
+        before_gap: None,
         freshness,
         out,
         is_connected: false,
@@ -163,6 +165,8 @@ struct Archiver<'a> {
     queue: &'a Queue,
     /// `None` if the next feed must begin a run.
     recorder: Option<Recorder<'a>>,
+    /// The end of the previous run, until the current one has a snapshot.
+    before_gap: Option<RestorePoint>,
     freshness: &'a Freshness,
     out: &'a Printer,
     /// Whether the last feed has completed a poll.
@@ -183,7 +187,9 @@ impl Archiver<'_> {
             if let Error::Compacted(text) = &error {
                 eprintln!("Warning: {text}. The archive has a gap there");
                 self.disconnect()?;
-                self.recorder = None;
+                if let Some(recorder) = self.recorder.take() {
+                    self.before_gap = recorder.into_end();
+                }
             } else if is_transient(&error) || is_foreign || is_canceled {
                 self.disconnect()?;
                 let client = &self.source.client;
@@ -222,7 +228,7 @@ impl Archiver<'_> {
         if let Some(number) = chain.changes.last()
             && let Ok(last) = chain.read(*number).await
         {
-            queue.last_revision.set(last.last);
+            queue.last_revision.set(last.known());
         }
         let Some((latest, saved)) = chain.snapshots.last_key_value() else { return Ok(()) };
         match search::find(chain, RestoreTarget::End, false).await {
@@ -251,6 +257,11 @@ impl Archiver<'_> {
         let latest = feed::latest(&session, Revision(queue.last_revision.get())).await?;
         // The pin of an etcd also admits a cored with its cluster ID.
         self.check_is_source(session.identity())?;
+        if self.recorder.is_none()
+            && let Some(end) = &self.before_gap
+        {
+            merge::compare_across_gap(&session, end).await?;
+        }
         let begin = || Recorder::begin(queue, schedule.snapshot_every, self.chain.source, latest);
         let recorder = self.recorder.get_or_insert_with(begin);
         let mut feed = Feed::open(session, recorder).await?;
@@ -270,6 +281,7 @@ impl Archiver<'_> {
             self.freshness.note_source(polled.latest.0, began);
             if let Some(revision) = recorder.restorable() {
                 self.freshness.note_restorable(revision);
+                self.before_gap = None;
             }
         }
     }

@@ -24,7 +24,7 @@
 //! | kind | record | content |
 //! |---|---|---|
 //! | 1 | a revision | one length-delimited `mvccpb.KeyValue` per change, in order; `version` 0 means a deletion |
-//! | 2 | `revision` was the source's latest at this time | |
+//! | 2 | `revision` was the source's latest at this time | none, unless a connected archiver lacks that revision: then the time since which it has been stalled, or 0, 8 bytes |
 //! | 3 | a lease, from `revision` on | its ID and its TTL in seconds, 8 bytes each; a TTL of 0 if it has ended |
 //! | 4 | the last record | |
 //! | 5 | the users, roles and limits that the source had during `revision` | redo records |
@@ -131,6 +131,17 @@ impl<'a> Record<'a> {
     /// The moment after which the users have changed, according to a record that says so.
     pub fn changed_after(&self) -> Moment {
         Moment { revision: self.revision, time_ms: number(self.content, 0) }
+    }
+
+    /// Whether the archiver may have been disconnected before this record.
+    pub fn ends_absence(&self) -> bool {
+        self.kind == Kind::Latest && self.content.is_empty()
+    }
+
+    /// Whether the archiver was stalled at `time_ms`, and until this record.
+    pub fn ends_stall_at(&self, time_ms: i64) -> bool {
+        let since_ms = if self.kind == Kind::Latest { number(self.content, 0) } else { 0 };
+        since_ms > 0 && (since_ms..self.time_ms).contains(&time_ms)
     }
 
     pub fn reference(&self) -> Option<Reference> {
@@ -266,6 +277,13 @@ impl ChangeFile {
         std::iter::from_fn(move || take_record(&mut rest))
     }
 
+    /// The highest revision that the source is known to have had. It is above `last` if the archiver
+    /// was behind.
+    pub fn known(&self) -> i64 {
+        let latest = self.records().filter(|record| record.kind == Kind::Latest);
+        latest.map(|record| record.revision).fold(self.last, i64::max)
+    }
+
     pub fn references(&self) -> impl Iterator<Item = Reference> {
         self.records().filter_map(|record| record.reference())
     }
@@ -362,6 +380,13 @@ impl Writer {
     /// Records the source's latest revision at a time.
     pub fn latest(&mut self, at: Moment) {
         self.append(Kind::Latest, at, |_| ());
+    }
+
+    /// Likewise, for an archiver that is connected, and has not recorded that revision yet.
+    pub fn behind(&mut self, at: Moment, stalled_since_ms: Option<i64>) {
+        self.append(Kind::Latest, at, |out| {
+            out.extend(stalled_since_ms.unwrap_or(0).to_le_bytes())
+        });
     }
 
     pub fn lease(&mut self, lease: LeaseTtl, since: Moment) {

@@ -1,8 +1,11 @@
 //! Merges a backup with the changes after it, key by key, to restore it or to compare it with its source.
 
+use bytes::Bytes;
 use cored_client::revisions::ALL;
 use cored_follow::verify::compare_page;
 use cored_follow::{Error, Remote};
+use cored_proto::etcdserverpb::{RangeRequest, StatusRequest};
+use cored_proto::mvccpb::KeyValue;
 use cored_store::mvcc::VersionRef;
 use cored_store::types::{KeyRange, Revision};
 
@@ -81,6 +84,61 @@ impl<'a> MergedKeys<'a> {
 /// Compares all keys that `point` would restore with those that the source has at its revision. Fails
 /// like [`compare_page`].
 pub async fn compare(source: &impl Remote, point: &RestorePoint) -> Result<(), Error> {
+    let at = Revision(point.revision);
+    for_each_page(point, async |key, end, own| compare_page(source, key, end, own, at).await).await
+}
+
+/// Fails with [`Error::Diverged`] if the source cannot have come from `point`, whose revision it has
+/// compacted. A source that was wiped or restored usually gives itself away in one of two ways.
+pub async fn compare_across_gap(source: &impl Remote, point: &RestorePoint) -> Result<(), Error> {
+    let at = point.revision;
+    let diverged = |why: String| {
+        Err(Error::Diverged(format!(
+            "the source does not continue revision {at}: {why}; was it restored?"
+        )))
+    };
+    // A restore begins a new Raft log. One entry of etcd makes at most one revision, and cored's index
+    // includes its revision.
+    let status = source.call(&StatusRequest {}).await?;
+    let gap = status.header.unwrap_or_default().revision - at;
+    if gap > status.raft_index.cast_signed() {
+        return diverged(format!(
+            "it is {gap} revisions ahead, after only {} log entries",
+            status.raft_index
+        ));
+    }
+    // Each key that was created by then must be in the archive, and be the same unless it has changed.
+    for_each_page(point, async |key, end, own| {
+        let limit = own.len() as i64 + 1;
+        let range =
+            RangeRequest { key, range_end: end.unwrap_or(ALL.into()), limit, ..<_>::default() };
+        let created = RangeRequest { max_create_revision: at, keys_only: true, ..range.clone() };
+        let created = source.call(&created).await?.kvs;
+        let unchanged = source.call(&RangeRequest { max_mod_revision: at, ..range }).await?.kvs;
+        let find = |kv: &KeyValue| own.get(own.binary_search_by(|it| it.key.cmp(&kv.key)).ok()?);
+        let descends = |kv: &KeyValue| {
+            find(kv).is_some_and(|own| {
+                own.create_revision == kv.create_revision
+                    && (kv.mod_revision <= at || kv.version > own.version)
+            })
+        };
+        let other = unchanged.iter().find(|kv| find(kv) != Some(kv));
+        match other.or(created.iter().find(|kv| !descends(kv))) {
+            Some(kv) => {
+                diverged(format!("it has another history of \"{}\"", kv.key.escape_ascii()))
+            }
+            None => Ok(()),
+        }
+    })
+    .await
+}
+
+/// Calls `visit` with the keys that `point` would restore: the first key of a page, the end of its
+/// range unless it is the last, and its rows. The pages cover all possible keys.
+async fn for_each_page(
+    point: &RestorePoint,
+    mut visit: impl AsyncFnMut(Bytes, Option<Bytes>, &[KeyValue]) -> Result<(), Error>,
+) -> Result<(), Error> {
     let file = &point.snapshot;
     let later = point.later();
     let own;
@@ -106,7 +164,7 @@ pub async fn compare(source: &impl Remote, point: &RestorePoint) -> Result<(), E
                 first = Some([latest.key, &[0]].concat().into());
             }
         }
-        compare_page(source, key, first.clone(), &page, Revision(point.revision)).await?;
+        visit(key, first.clone(), &page).await?;
     }
     Ok(())
 }

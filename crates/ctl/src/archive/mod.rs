@@ -102,7 +102,7 @@ pub struct Choice<'a> {
 /// The result of [`find`].
 pub struct Found {
     pub point: RestorePoint,
-    /// The highest revision of that point, and of a snapshot of any incarnation.
+    /// The highest revision that the files of that point know of, and that of a snapshot of any incarnation.
     pub highest_revision: i64,
 }
 
@@ -120,7 +120,15 @@ pub async fn find(
         return Err(inspect::offer(text, &chains));
     };
     let point = search::find(chain, choice.target, choice.salvage).await?;
+    let known = point.changes.iter().map(changes::ChangeFile::known).fold(point.revision, i64::max);
+    if choice.target == RestoreTarget::End && known > point.revision {
+        eprintln!(
+            "Warning: the source had reached revision {known} before the archiver stopped. The \
+             writes after revision {} are missing from this restore.",
+            point.revision
+        );
+    }
     let snapshots = chains.iter().flat_map(|chain| chain.snapshots.keys());
-    let highest_revision = snapshots.map(|name| name.revision).fold(point.revision, i64::max);
+    let highest_revision = snapshots.map(|name| name.revision).fold(known, i64::max);
     Ok(Found { point, highest_revision })
 }

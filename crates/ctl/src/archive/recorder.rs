@@ -33,6 +33,9 @@ const FILE_AGE_MAX: Duration = Duration::from_secs(5);
 /// Likewise for a file that only says that the source is idle, so that a recent time can be restored.
 const IDLE_FILE_AGE_MAX: Duration = Duration::from_secs(60);
 
+/// Polls are a second apart. After a longer time, the archiver or its connection has been stalled.
+const STALL_MS: i64 = 2000;
+
 /// A new snapshot is taken once the changes since the last snapshot are larger than both that
 /// snapshot and this limit. A restore, which sorts the changes, therefore never handles many more
 /// changes than there are keys.
@@ -73,6 +76,8 @@ pub struct Recorder<'a> {
     file: OpenFile,
     /// When the current poll began.
     polled_ms: i64,
+    /// When the last completed poll began, a revision was recorded, or the feed was opened.
+    heard_ms: i64,
     /// The last poll, if it has found no revision that is not recorded.
     idle: Option<Moment>,
     /// The TTLs of the source's leases, as far as they are recorded or in `lease_changes`.
@@ -159,6 +164,7 @@ impl<'a> Recorder<'a> {
             download: None,
             file: OpenFile::new(),
             polled_ms: 0,
+            heard_ms: now_ms(),
             idle: None,
             leases: BTreeMap::new(),
             lease_changes: VecDeque::new(),
@@ -179,6 +185,12 @@ impl<'a> Recorder<'a> {
     /// Notes that a feed was opened at the source's revision `latest`.
     pub fn note_connected(&mut self, latest: Revision) {
         self.writer.latest(Moment { revision: latest.0, time_ms: now_ms() });
+        self.heard_ms = now_ms();
+    }
+
+    /// What the archive restores, once this run has a snapshot.
+    pub fn into_end(self) -> Option<RestorePoint> {
+        self.base.map(|base| base.point)
     }
 
     /// Completes the file, and returns this recorder if another feed may continue its run. That needs a
@@ -205,9 +217,17 @@ impl<'a> Recorder<'a> {
 
     pub fn after_poll(&mut self, polled: &Polled) -> Outcome {
         let last = self.writer.last;
+        let known = Moment { revision: polled.latest.0, time_ms: now_ms() };
         if polled.latest.0 == last {
             self.idle = Some(Moment { revision: last, time_ms: self.polled_ms });
+        } else {
+            // The source's latest revision must be on record, or a restore would miss it silently.
+            if let Some(idle) = self.idle.take() {
+                self.writer.latest(idle);
+            }
+            self.writer.behind(known, self.stalled_since_ms());
         }
+        self.heard_ms = self.polled_ms;
         if self.file.has_download {
             return self.complete();
         }
@@ -254,6 +274,10 @@ impl<'a> Recorder<'a> {
 
     fn add(&mut self, changes: &Changes, leases: &[LeaseTtl]) -> Outcome {
         let now = Moment { revision: changes.revision, time_ms: now_ms() };
+        if let Some(since_ms) = self.stalled_since_ms() {
+            self.writer.behind(now, Some(since_ms));
+        }
+        self.heard_ms = now.time_ms;
         let keys = changes.events.iter().flat_map(|event| &event.kv);
         for id in keys.map(|kv| LeaseId(kv.lease)).filter(|id| id.is_some()) {
             // The lease may have ended, or its source be gone, before this revision has arrived.
@@ -278,6 +302,10 @@ impl<'a> Recorder<'a> {
             self.complete()?;
         }
         Ok(())
+    }
+
+    fn stalled_since_ms(&self) -> Option<i64> {
+        (now_ms() - self.heard_ms > STALL_MS).then_some(self.heard_ms)
     }
 
     /// Records what polls have found by the last recorded revision.

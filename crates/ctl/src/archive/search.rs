@@ -127,11 +127,9 @@ impl Search<'_> {
         let is_after_target = |it: &Reference| !target.is_after(it.taken);
         let extended =
             extend(chain, run.last().number + 1, &mut run.changes, is_after_target).await;
-        let ChangeFile { number, last, ended_ms, .. } = *run.last();
+        let ChangeFile { number, last, .. } = *run.last();
         let revision = match target {
-            RestoreTarget::Time(time_ms) => {
-                revision_at(&run.changes, time_ms)?.or((time_ms == ended_ms).then_some(last))
-            }
+            RestoreTarget::Time(time_ms) => revision_at(&run.changes, time_ms)?,
             RestoreTarget::Revision(revision) if revision <= last => Some(revision),
             RestoreTarget::Revision(_) => None,
             RestoreTarget::End => {
@@ -211,7 +209,9 @@ impl Run {
                 format!("changes from {} to {}", show_time(ended_ms), show_time(time_ms))
             }
         };
-        let text = format!("the archive has no {missing}; --salvage restores revision {last}");
+        let text = format!(
+            "the archive has no {missing}; --salvage restores revision {last}, and discards all later writes"
+        );
         match self.failure.take() {
             Some(Failure::Corrupt { path, why }) => {
                 Failure::corrupt(path, format!("{why}, so {text}"))

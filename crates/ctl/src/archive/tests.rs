@@ -37,6 +37,8 @@ fn users(revision: u64) -> Users {
 /// |---|---|
 /// | `10=2` | revision 2 at 10 s |
 /// | `50:7` | the source was at revision 7 at 50 s |
+/// | `50>7` | likewise, while the archiver was reading |
+/// | `50~7` | likewise, after it has been stalled for 5 s |
 /// | `20?3` | the users have changed after 20 s, during revision 3 or later |
 /// | `25!4` | users from a snapshot at revision 4 and 25 s, whose auth revision is 25 |
 /// | `/` | the next file begins |
@@ -46,7 +48,7 @@ fn run(script: &str) -> Vec<ChangeFile> {
     writer.reference(&Reference { name: SNAPSHOT, taken, checksum: [1; 32] });
     let mut files = Vec::new();
     for word in script.split(' ').chain(["/"]) {
-        let Some((second, revision)) = word.split_once(['=', ':', '?', '!']) else {
+        let Some((second, revision)) = word.split_once(['=', ':', '>', '~', '?', '!']) else {
             files.push(writer.complete().expect("a valid file"));
             continue;
         };
@@ -55,6 +57,8 @@ fn run(script: &str) -> Vec<ChangeFile> {
         match &word[second.len()..=second.len()] {
             "=" => writer.changes(&changes(at.revision, "a"), at.time_ms),
             ":" => writer.latest(at),
+            ">" => writer.behind(at, None),
+            "~" => writer.behind(at, Some(at.time_ms - 5000)),
             "?" => writer.users_changed(at, at.time_ms + 1000),
             _ => writer.users(&users(number(second).cast_unsigned()).encode(), at),
         }
@@ -76,6 +80,19 @@ fn times_resolve_to_revisions() {
     let late = run("10=2 / 20:4 20=3 20=4 21=5 22=6");
     assert!(at(&late, 15).contains("not connected"), "{}", at(&late, 15));
     assert_eq!([at(&late, 20), at(&late, 21)], ["4", "5"]);
+
+    // What a poll has found counts, unless it takes long to arrive.
+    let behind = run("10=2 11>3 12=3 13>6 14=4 / 15=5 16>7 17=6 17=7 20>9 22=8 25>9");
+    assert_eq!([10, 11, 12, 16, 17].map(|second| at(&behind, second)), ["2", "3", "3", "7", "7"]);
+    let text = at(&behind, 14);
+    assert!(text.contains("catching up") && text.contains("after is --revision 6"), "{text}");
+    assert!(text.contains("before is --revision 4, which discards"), "{text}");
+    assert!(at(&behind, 21).contains("The last point is --revision 8"), "{}", at(&behind, 21));
+    let stalled = run("10=2 20=3 20~4 20=4 21>6 21=5 21=6 30=7");
+    assert_eq!([at(&stalled, 14), at(&stalled, 22)], ["2", "6"]);
+    assert!(at(&stalled, 16).contains("after is --revision 6"), "{}", at(&stalled, 16));
+    let restarted = run("10=2 / 20:5 22=3 22=4 23=5 30:5");
+    assert!(at(&restarted, 20).contains("catching up"), "{}", at(&restarted, 20));
 
     let jumped = run("10=2 11=3 / 99=4 / 12=5 13=6 14=7");
     assert_eq!(at(&jumped, 10), "2");

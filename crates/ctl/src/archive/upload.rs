@@ -54,7 +54,7 @@ pub struct Stored {
 /// The recorder's end of the uploads.
 pub struct Queue {
     sender: RefCell<Sender<Upload>>,
-    /// The number and the last revision of the last file that is stored or queued.
+    /// The number of the last file that is stored or queued, and the highest revision that it knows of.
     pub last_number: Cell<i64>,
     pub last_revision: Cell<i64>,
     pub stored: Rc<Stored>,
@@ -68,13 +68,14 @@ impl Queue {
     }
 
     pub fn push(&self, upload: Upload) -> Outcome {
-        let ChangeFile { number, last, .. } = upload.changes;
+        let number = upload.changes.number;
+        let known = upload.changes.known();
         assert_eq!(number, self.last_number.get() + 1, "the numbers have no gaps");
         if self.sender.borrow_mut().try_send(upload).is_err() {
             return Err(Failure::Rejected(format!("{QUEUED_MAX} files could not be uploaded")));
         }
         self.last_number.set(number);
-        self.last_revision.set(last);
+        self.last_revision.set(known);
         Ok(())
     }
 }
