@@ -3,6 +3,7 @@
 //! A revision is held back until the TTLs of its leases are known, so no key lacks its lease.
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use cored_proto::history::Changes;
@@ -41,9 +42,11 @@ impl<S: Session> Feed<S> {
         let mut ids: Vec<LeaseId> = in_turn.take(rechecked).copied().collect();
         self.rechecked = ids.last().copied().unwrap_or(self.rechecked);
         ids.extend(there.symmetric_difference(&self.leases));
+        // The sink would let such a lease expire, although it has been granted again.
+        ids.extend(mem::take(&mut self.ended).intersection(&there));
         ids.sort_unstable();
         ids.dedup();
-        for ids in ids.chunks(RECHECKED_AT_TAKEOVER) {
+        for ids in ids.chunks(LEASES_PER_BATCH) {
             let mut leases = self.granted_ttls(ids).await?;
             let at = latest(&self.session, sink.revision()).await?;
             // The feed may be closed during any wait, and then relies on the sink having all of
@@ -60,7 +63,7 @@ impl<S: Session> Feed<S> {
         Ok(())
     }
 
-    pub(super) async fn granted_ttls(&self, ids: &[LeaseId]) -> Result<Vec<LeaseTtl>, Error> {
+    pub(super) async fn granted_ttls(&mut self, ids: &[LeaseId]) -> Result<Vec<LeaseTtl>, Error> {
         let mut found = Vec::new();
         for ids in ids.chunks(LOOKUPS_MAX) {
             let responses = all(ids.iter().map(|id| times(&self.session, *id))).await;
@@ -68,6 +71,7 @@ impl<S: Session> Feed<S> {
                 found.push(LeaseTtl { id: *id, ttl_s: times?.granted_ttl.max(0) });
             }
         }
+        self.ended.extend(found.iter().filter(|lease| lease.ttl_s == 0).map(|lease| lease.id));
         Ok(found)
     }
 }

@@ -165,6 +165,8 @@ pub struct Feed<S: Session> {
     awaited: Option<(Revision, u64)>,
     /// The sink's leases.
     leases: BTreeSet<LeaseId>,
+    /// The leases that were found to have ended, since the last poll began.
+    ended: BTreeSet<LeaseId>,
     /// The lease whose TTL was last checked in turn.
     rechecked: LeaseId,
     /// The last compaction that the sink was told about.
@@ -200,6 +202,7 @@ impl<S: Session> Feed<S> {
             opened_at,
             awaited: None,
             leases: sink.lease_ids().await?.into_iter().collect(),
+            ended: BTreeSet::new(),
             rechecked: LeaseId::NONE,
             compacted: 0,
         })
