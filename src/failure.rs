@@ -47,6 +47,12 @@ pub enum Failure {
     /// The `--follow` source could not be copied.
     #[error("--follow: {0}")]
     Follow(Box<standby::Error>),
+    /// Without a source, this member could not lift a fence if it were elected.
+    #[error(
+        "this cluster is a standby, and has not taken over yet. Start this member with --follow and \
+         the other --follow-* flags of its peers"
+    )]
+    NoSource,
     /// The `InitialCorruptCheck` feature gate found that this member's data differs from its
     /// peers', as in etcd.
     #[error("{member:x} found data inconsistency with peers.{advice}", advice = REPLACE_ADVICE)]
@@ -111,7 +117,7 @@ impl Failure {
     pub fn code(&self) -> u8 {
         match self {
             Failure::System { .. } | Failure::Tls(_) | Failure::Token(_) | Failure::Cluster(_) => 1,
-            Failure::OthersRun { .. } | Failure::Follow(_) => 1,
+            Failure::OthersRun { .. } | Failure::Follow(_) | Failure::NoSource => 1,
             Failure::Uring { .. } => 10,
             Failure::Limit { .. } => 11,
             Failure::Listen { .. } => 12,

@@ -30,6 +30,7 @@ use cored_store::watch::HubConfig;
 use cored_wal::disk::direct::DirectDisk;
 
 use crate::background::worker::Background;
+use crate::failure::Failure;
 use crate::memory::budgets;
 use crate::monitoring::conditions::CoordinatorWatch;
 use crate::monitoring::{corruption_check, event_log, pages};
@@ -162,7 +163,10 @@ fn new_api(
     metrics: &Arc<cored_metrics::CoreMetrics>,
 ) -> Rc<Api> {
     let backups = Rc::new(shared.backups.clone());
-    queue.publish(|view| view.directory_id = shared.identity.directory_id);
+    queue.publish(|view| {
+        view.directory_id = shared.identity.directory_id;
+        view.has_source = shared.source.is_some();
+    });
     Api::new(settings(shared), Rc::clone(queue), Some(backups), Arc::clone(metrics))
 }
 
@@ -241,6 +245,8 @@ fn start_tasks(
 ) {
     if let Some(engine_requests) = engine_requests {
         runtime::spawn(standby::serve(Rc::clone(queue), engine_requests));
+    } else {
+        runtime::spawn(fail_if_standby(Rc::clone(queue), events.clone()));
     }
     shared.metrics[0].note_members(shared.identity.member, &shared.members.configuration.members);
     corruption_check::start(queue, shared);
@@ -257,6 +263,23 @@ fn start_tasks(
             // The receiver is only dropped when the process exits.
             let _ = events.send(Event::Compared(compared));
         });
+    }
+}
+
+/// Fails a member without `--follow` if its cluster is a standby. Its own data cannot tell that,
+/// because the others may have taken over while it was down. It serves no client meanwhile.
+async fn fail_if_standby(queue: Rc<RequestQueue>, events: Sender<Event>) {
+    queue.auth_known_or_standby().await;
+    while queue.view().follows {
+        match queue.call(Permit::MEMBER, Request::ReadIndex).await {
+            Ok(_) if queue.view().follows => {
+                // The receiver is only dropped when the process exits.
+                let _ = events.send(Event::Failed(Failure::NoSource));
+                return;
+            }
+            Err(Error::Stopped) => return,
+            _ => runtime::sleep(PUBLISH_RETRY_INTERVAL).await,
+        }
     }
 }
 

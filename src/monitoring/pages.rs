@@ -34,7 +34,7 @@ pub(crate) fn metrics(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn
                 Some(source) if queue.view().follows => Some(source.contact()),
                 _ => None,
             },
-            standby_state: if shared.source.is_some() || queue.view().follows {
+            standby_state: if shared.source.is_some() {
                 let record = queue.view().source_record.clone();
                 Some((record.state(queue.view().follows, cored_os::unix_ms()), record.caught_up_ms))
             } else {

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::error::Error;
 use super::seed;
+use super::writes::RecentWrites;
 
 /// A request from the standby thread to the engine.
 pub(super) type EngineRequest = (Request, oneshot::Sender<EngineReply>);
@@ -39,6 +40,7 @@ pub(super) struct Network {
     pub(super) avoided: watch::Sender<Vec<bool>>,
     pub(super) term: watch::Sender<u64>,
     pub(super) state: watch::Sender<SourceState>,
+    pub(super) writes: RecentWrites,
 }
 
 impl Remote for Network {
@@ -99,6 +101,9 @@ impl Environment for Network {
             self.avoided.send_replace(state.avoided.clone());
         }
         self.term.send_if_modified(|term| std::mem::replace(term, state.term) != state.term);
+        if let Some((at, revision)) = state.confirmed {
+            self.writes.mark(at, revision);
+        }
         self.state.send_replace(state.clone());
     }
 }

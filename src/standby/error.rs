@@ -28,8 +28,8 @@ pub enum Error {
     )]
     Unidentified,
     #[error(
-        "these flags give the new cluster the ID of its source, so clients could not tell them apart. \
-         Use another --initial-cluster-token on all members"
+        "another member of --initial-cluster was started without --follow, and has no copy of the \
+         source. Stop such members, delete their data, and start them with --follow"
     )]
-    SameId,
+    NoCopy,
 }

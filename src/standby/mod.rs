@@ -12,6 +12,7 @@ mod environment;
 mod error;
 mod proxy;
 pub(crate) mod seed;
+mod writes;
 
 use std::io;
 use std::path::PathBuf;
@@ -25,7 +26,8 @@ use cored_api::BoxFuture;
 use cored_api::upstream::{Command, StreamEvent, Upstream};
 use cored_follow::{EngineReply, OperatorRequest, Options, SourceState};
 use cored_proto::Method;
-use cored_proto::coredpb::StandbyReport;
+use cored_proto::coredpb::{ProxiedWrites, StandbyReport};
+use cored_proto::etcdserverpb::ResponseHeader;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -42,6 +44,7 @@ use cored_store::auth::Permit;
 use connections::Connections;
 use environment::{EngineRequest, Network, SourceClient};
 use proxy::{Body, ProxiedCall};
+use writes::RecentWrites;
 
 const COMMANDS_MAX: usize = 8;
 
@@ -53,6 +56,7 @@ pub struct Source {
     /// Its times count from `began`.
     state: watch::Receiver<SourceState>,
     began: Instant,
+    writes: RecentWrites,
 }
 
 impl Source {
@@ -77,13 +81,14 @@ impl Upstream for Source {
         caller: &Caller,
         request: Bytes,
         is_read: bool,
+        header: Option<ResponseHeader>,
     ) -> BoxFuture<'static, Result<Bytes, Status>> {
         let (reply, response) = oneshot::channel();
         // Sending fails only if the thread has exited.
         let _ = self.calls.send(ProxiedCall::new(
             method,
             caller,
-            Body::Unary { request, is_read, response: reply },
+            Body::Unary { request, is_read, header, response: reply },
         ));
         Box::pin(async { response.await.unwrap_or(Err(Status::STOPPED)) })
     }
@@ -109,6 +114,10 @@ impl Upstream for Source {
 
     fn is_lost(&self) -> bool {
         self.contact_is_lost()
+    }
+
+    fn proxied_writes(&self) -> ProxiedWrites {
+        self.writes.report()
     }
 
     fn command(&self, command: Command) -> BoxFuture<'_, Option<StandbyReport>> {
@@ -145,6 +154,8 @@ pub(crate) fn start(
     let (published, state) = watch::channel(SourceState::default());
     let (requests, receiver) = mpsc::channel(1);
     let (recorded, recorded_source) = oneshot::channel();
+    let writes = RecentWrites::default();
+    let source = Source { calls, commands: commands.into(), state, began, writes: writes.clone() };
     let run = move || {
         let runtime = match cored_client::runtime() {
             Ok(runtime) => runtime,
@@ -164,10 +175,11 @@ pub(crate) fn start(
                 avoided: avoid,
                 term: elected,
                 state: published,
+                writes: writes.clone(),
             };
             let connections = Connections::new(settings, pin, avoided, responses_bytes);
             // It outlives the replicator, because the calls in progress must still get their responses.
-            let proxy = proxy::run(Rc::clone(&connections), term, passed, responses_bytes);
+            let proxy = proxy::run(Rc::clone(&connections), term, writes, passed, responses_bytes);
             let proxy = tokio::task::spawn_local(proxy);
             cored_follow::run(network, options, command_receiver).await;
             connections.stop_reusing();
@@ -175,10 +187,7 @@ pub(crate) fn start(
         });
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;
-    Ok((
-        Arc::new(Source { calls, commands: commands.into(), state, began }),
-        EngineRequests { requests: receiver, recorded },
-    ))
+    Ok((Arc::new(source), EngineRequests { requests: receiver, recorded }))
 }
 
 /// Serves the standby's thread. Runs on core 0.

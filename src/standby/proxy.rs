@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cored_api::Caller;
 use cored_api::status::{Code, Status};
-use cored_api::upstream::{STREAM_MESSAGE_BYTES, StreamEvent};
+use cored_api::upstream::{STREAM_MESSAGE_BYTES, StreamEvent, with_header};
 use cored_client::{Call as _, Client, Error, Stream};
 use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_proto::{Method, etcdserverpb as pb};
@@ -25,6 +25,7 @@ use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::connections::{Connections, ResponseBudget, Session};
+use super::writes::RecentWrites;
 
 /// Write responses up to this size are accepted without a memory reservation. Unlike a read, a
 /// write cannot be cancelled and retried once memory is available.
@@ -80,6 +81,7 @@ pub(super) enum Body {
     Unary {
         request: Bytes,
         is_read: bool,
+        header: Option<pb::ResponseHeader>,
         response: oneshot::Sender<Result<Bytes, Status>>,
     },
     Stream {
@@ -133,12 +135,20 @@ impl ProxiedCall {
             status => status,
         };
         match body {
-            Body::Unary { request, is_read, mut response } => {
+            Body::Unary { request, is_read, header, mut response } => {
                 let work = async {
                     let metadata = metadata.await?;
+                    let write = if is_read { None } else { proxy.writes.begin(method, &request) };
                     let call =
                         call_unary(&session, path, &metadata, &request, is_read, &proxy.large);
-                    or(call, abandoned(&proxy.term, method, || true)).await
+                    let mut reserved = or(call, abandoned(&proxy.term, method, || true)).await?;
+                    if let Some(write) = write {
+                        write.finish(&reserved.message);
+                    }
+                    if let Some(header) = header {
+                        reserved.message = with_header(method, reserved.message, header);
+                    }
+                    Ok(Bytes::from_owner(reserved))
                 };
                 let gone = async {
                     response.closed().await;
@@ -192,6 +202,7 @@ struct Proxy {
     large: ResponseBudget,
     /// The source's Raft term.
     term: watch::Receiver<u64>,
+    writes: RecentWrites,
     /// `None` until the source has been probed.
     anonymous: Cell<Option<Anonymization>>,
 }
@@ -206,7 +217,7 @@ impl Proxy {
             let token = [("token", INVALID_TOKEN)];
             match call_unary(session, path, &token, &request.into(), false, &self.large).await {
                 Err(Error::Status { message, .. }) if requires_user(&message) => Ok(None),
-                response => response.map(Some),
+                response => response.map(|it| Some(it.message)),
             }
         };
         let status = probe(pb::StatusRequest::PATH, Vec::new()).await?;
@@ -257,7 +268,7 @@ async fn call_unary(
     request: &Bytes,
     is_read: bool,
     large: &ResponseBudget,
-) -> Result<Bytes, Error> {
+) -> Result<ReservedResponse, Error> {
     let source = session.unary();
     let mut bytes_max = if is_read { SMALL_RESPONSE_BYTES } else { WRITE_RESPONSE_BYTES };
     let mut memory = Vec::new();
@@ -287,9 +298,7 @@ async fn call_unary(
                     return Err(error);
                 }
             }
-            Ok(message) => {
-                return Ok(Bytes::from_owner(ReservedResponse { message, _memory: memory }));
-            }
+            Ok(message) => return Ok(ReservedResponse { message, _memory: memory }),
         }
     }
 }
@@ -378,6 +387,7 @@ fn status(error: Error) -> Status {
 pub(super) async fn run(
     connections: Rc<Connections>,
     term: watch::Receiver<u64>,
+    writes: RecentWrites,
     mut calls: mpsc::UnboundedReceiver<ProxiedCall>,
     responses_bytes: usize,
 ) {
@@ -386,6 +396,7 @@ pub(super) async fn run(
         connections,
         large: ResponseBudget::new(responses_bytes),
         term,
+        writes,
         anonymous: Cell::new((!has_certificate).then_some(Anonymization::NotNeeded)),
     });
     while let Some(call) = calls.recv().await {

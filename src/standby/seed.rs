@@ -13,8 +13,8 @@ use bytes::Bytes;
 use cored_client::{Client, ClusterIdentity, revisions, runtime, snapshot};
 use cored_config::Config;
 use cored_disk::backup::{Backup, etcd, native};
+use cored_disk::files;
 use cored_disk::restore::{Blocks, InitialState, restore};
-use cored_disk::{files, initial_cluster};
 use cored_engine::checkpoint_format;
 use cored_follow::feed::Snapshot;
 use cored_store::lease::LoggedLease;
@@ -108,15 +108,6 @@ fn create_data_dir(
     is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, Error>,
 ) -> Result<(), Error> {
-    // Until the takeover, clients get responses of both clusters, each with its own term, so the IDs
-    // must differ. A fingerprint gives a single member a random one. Several members derive theirs
-    // from the flags, before they have the data.
-    let members = initial_cluster::members(config).map_err(cored_disk::Error::from)?;
-    let has_same_id = members.cluster_id == source.cluster_id;
-    if has_same_id && config.initial_cluster.len() > 1 {
-        return Err(Error::SameId);
-    }
-    let fingerprint = has_same_id.then_some(source.cluster_id);
     let at = backup.revision;
     let control = &mut backup.control;
     // The source has renewed the leases since the snapshot. They get their full TTL at takeover.
@@ -128,7 +119,9 @@ fn create_data_dir(
     control.alarms = Default::default();
     let source = SourceRecord { identity: source, ..SourceRecord::default() };
     control.standby = Standby { is_active: true, source: source.into() };
-    restore(config, InitialState::of(&backup, fingerprint), |blocks| {
+    // The cluster ID follows from this, so members that begin with different copies reject each other.
+    let fingerprint = getrandom::u64().expect("the operating system has random numbers");
+    restore(config, InitialState::of(&backup, Some(fingerprint)), |blocks| {
         let contents = fill(blocks)?;
         if is_readable(at)? { Ok(contents) } else { Err(Error::Compacted) }
     })?;

@@ -7,6 +7,7 @@ use cored_disk::logs;
 use cored_frontend::Incoming;
 
 use super::assemble::{Assembled, wake_cores};
+use super::standby;
 use crate::cluster::peers;
 use crate::cores::{self, CoreSetup};
 use crate::failure::{Failure, system};
@@ -44,6 +45,10 @@ pub(super) fn launch(mut member: Assembled) -> Result<Running, Failure> {
     conditions::start(&shared).map_err(system("start the threads that watch the member"))?;
     available_cpu::start(Arc::clone(&shared.order))
         .map_err(system("start the thread that watches the CPUs"))?;
+    if member.logs.recovery.start.control.standby.is_active {
+        standby::watch_other_copies(&shared, member.events.sender.clone())
+            .map_err(system("start the thread that looks for other copies"))?;
+    }
     let mut background = Some(member.background);
     for (engine, log) in member.logs.into_cores(&cores::engine_settings(&shared)) {
         // Each of these lists has one element per core.

@@ -56,7 +56,7 @@ fn status(cluster: &Cluster) -> StandbyReport {
 
 /// `None` if the call fails.
 pub fn status_at(port: u16) -> Option<StandbyReport> {
-    let request = StandbyStatusRequest {};
+    let request = StandbyStatusRequest::default();
     unary::<StandbyStatusResponse>(port, "/coredpb.Standby/Status", &request).ok()?.report
 }
 
@@ -299,9 +299,9 @@ fn takes_over_users(source: &Server, enables_later: bool) {
     assert_eq!(rejected.status, 400, "{}", rejected.text());
     // The source cancelled the watch when authentication was enabled.
     wait_until("it follows again", || {
-        try_coredctl(port, &["follow", "take-over", "--dry-run"]).is_some()
+        try_coredctl(port, &["follow", "take-over", "--dry-run", "--allow-direct-writes"]).is_some()
     });
-    let text = coredctl(port, &["follow", "take-over"]);
+    let text = coredctl(port, &crate::standby_faults::TAKE_OVER);
     assert!(text.starts_with("Took over at revision "), "{text}");
     check();
     assert_eq!(coredctl(port, &["user", "list"]), "ann\nroot\n");
@@ -371,7 +371,7 @@ fn does_not_lend_its_certificate(place: ServerSetup, enables_later: bool) {
     run(&here, &ann, "--user=ann:pw get secret").expect_err("only its own keys");
     has_no_permissions_without_a_token(&member);
     wait_until("root's certificate may take over", || {
-        run(&here, &root, "follow take-over").is_ok()
+        run(&here, &root, "follow take-over --allow-direct-writes").is_ok()
     });
     run(&here, &ann, "put a y").expect("now the certificate identifies the user");
 }

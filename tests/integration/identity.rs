@@ -6,8 +6,8 @@ use std::path::Path;
 use crate::common;
 use crate::common::Http;
 use crate::common::cluster::Cluster;
-use crate::common::http::b64;
 use crate::common::wait::wait_until;
+use crate::standby_faults::TAKE_OVER;
 use serde_json::json;
 
 /// The exit code if acknowledged data is missing.
@@ -236,7 +236,7 @@ fn start_following(cluster: &mut Cluster, at: usize, source: &common::Server) {
     });
 }
 
-/// The first member starts with another cluster's data, and the other two without `--follow`.
+/// Two members have founded an empty cluster, because they lack `--follow`.
 #[test]
 fn members_that_began_with_different_data_do_not_form_one_cluster() {
     let (source, mut cluster) = source_and_empty_cluster();
@@ -244,29 +244,88 @@ fn members_that_began_with_different_data_do_not_form_one_cluster() {
     (1..3).for_each(|at| cluster.wait_ready(at));
     start_following(&mut cluster, 0, &source);
     let (status, log) = cluster.members[0].process.end();
-    assert_eq!(status.code(), LOST, "{log}");
+    assert!(status.code() == Some(1) && log.contains("was started without --follow"), "{log}");
     put(&cluster, 1, "the others go on");
 }
 
-/// Two members start with `--follow` and copy the source's data. The third starts later without the
-/// flag. It must get that data too, rather than apply the leader's log to an empty store. It cannot
-/// ask the source, so it must not serve that data as the latest.
+/// Two members start with `--follow` and copy the source's data. The third starts later, and must get
+/// that data too, rather than apply the leader's log to an empty store.
 #[test]
 fn an_empty_member_receives_the_initial_data_of_its_cluster() {
     let (source, mut cluster) = source_and_empty_cluster();
-    for at in 0..2 {
-        start_following(&mut cluster, at, &source);
-    }
+    (0..2).for_each(|at| start_following(&mut cluster, at, &source));
     (0..2).for_each(|at| cluster.wait_ready(at));
     cluster.restart(2);
+    let (status, log) = cluster.members[2].process.end();
+    assert!(status.code() == Some(1) && log.contains("already belong to cluster"), "{log}");
+    start_following(&mut cluster, 2, &source);
     cluster.wait_ready(2);
-    cluster.wait_equal();
+    assert_all_have_the_keys_of(&source, &cluster);
+}
 
-    let key = json!({ "key": b64("copied") });
-    for (path, body) in [("kv/range", &key), ("kv/put", &key), ("standby/status", &json!({}))] {
-        let (_, response) = cluster.call(2, &format!("/v3/{path}"), body);
-        assert!(response.to_string().contains("started without --follow"), "{path}: {response}");
+fn assert_all_have_the_keys_of(source: &common::Server, cluster: &Cluster) {
+    wait_until("it takes over", || common::ctl::run(&cluster.ports(), &TAKE_OVER).is_ok());
+    put(cluster, 0, "own");
+    cluster.wait_equal();
+    for port in cluster.ports() {
+        let copied = common::Http::connect(port).get("copied").expect("a response");
+        assert_eq!(copied, source.get("copied"));
     }
+}
+
+/// The second member has the first copy, and has seen no election. If it is running, the first member
+/// takes that copy. Otherwise it makes another, to which the second one must give way.
+#[test]
+fn a_new_standby_forms_although_its_first_member_was_wiped() {
+    for is_second_running in [true, false] {
+        let (source, mut cluster) = source_and_empty_cluster();
+        (0..2).for_each(|at| start_following(&mut cluster, at, &source));
+        assert!(cluster.members[1].process.output.wait_for("copied the checkpoint", 0));
+        (0..2).for_each(|at| cluster.members[at].process.kill());
+        if cluster.log(0).contains("became leader") || cluster.log(1).contains("became leader") {
+            // The first member has taken part, and would have to be replaced like any other.
+            continue;
+        }
+        remove_data(&cluster, 0);
+        source.put("copied", "later");
+        if is_second_running {
+            start_following(&mut cluster, 1, &source);
+            assert!(cluster.members[1].process.output.wait_for("read the logs", 0));
+        }
+        start_following(&mut cluster, 0, &source);
+        assert!(cluster.members[0].process.output.wait_for("read the logs", 0));
+        if !is_second_running {
+            start_following(&mut cluster, 1, &source);
+        }
+        start_following(&mut cluster, 2, &source);
+        (0..3).for_each(|at| cluster.wait_ready(at));
+        assert_all_have_the_keys_of(&source, &cluster);
+    }
+}
+
+/// Restored members have seen no election either, and may still have `--follow` from a migration.
+#[test]
+fn restored_data_does_not_give_way_to_a_copy_of_the_source() {
+    let (source, mut cluster) = source_and_empty_cluster();
+    let other = common::Server::start();
+    other.put("restored", "x");
+    let backup = other.place.directory.path().join("backup");
+    crate::staging::save(other.port(), &backup).expect("saved");
+    start_following(&mut cluster, 0, &source);
+    assert!(cluster.members[0].process.output.wait_for("read the logs", 0));
+    for at in 1..3 {
+        let place = &cluster.members[at].place;
+        let mut restore = common::ctl::without_timeouts();
+        restore.args(["snapshot", "restore"]).arg(&backup).arg("--data-dir").arg(place.data());
+        restore.args([format!("--name=m{at}"), format!("--initial-cluster={}", cluster.list)]);
+        restore.arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{}", place.peer));
+        common::ctl::output(&mut restore).expect("restored");
+        start_following(&mut cluster, at, &source);
+    }
+    cluster.wait_ready(1);
+    assert!(
+        common::Http::connect(cluster.ports()[1]).get("restored").expect("a response").is_some()
+    );
 }
 
 #[test]

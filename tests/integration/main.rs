@@ -53,6 +53,7 @@ mod small_memory;
 mod staging;
 mod standby_faults;
 mod standby_history;
+mod standby_takeover;
 mod start_stop;
 mod ten_years;
 mod tenants;

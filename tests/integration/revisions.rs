@@ -26,6 +26,7 @@ fn client_at(ports: &[u16]) -> Rc<Client> {
         tls_by_default: false,
         credentials: None,
         token: None,
+        logs_in_at_standby: false,
         dial_timeout: common::TIMEOUT,
         fails_if_closed: false,
         command_timeout: common::TIMEOUT,

@@ -44,8 +44,11 @@ fn write(port: u16) -> i64 {
     revision.expect("just written")
 }
 
+/// Most tests write to the source directly, and would have to wait until that is forgotten.
+pub const TAKE_OVER: [&str; 3] = ["follow", "take-over", "--allow-direct-writes"];
+
 pub fn take_over(standby: &Server, flags: &[&str]) -> Result<String, String> {
-    ctl::run(&[standby.port()], &[&["follow", "take-over"], flags].concat())
+    ctl::run(&[standby.port()], &[&TAKE_OVER, flags].concat())
 }
 
 #[test]
@@ -157,11 +160,11 @@ pub fn tap(port: u16, stop: Stop, matches: fn(&[u8]) -> bool) -> (u16, Arc<Atomi
 }
 
 /// Looks for `action: ACTIVATE` and the tag of the member ID, and for `alarm: CORRUPT`.
-fn raises_fence(bytes: &[u8]) -> bool {
+pub fn raises_fence(bytes: &[u8]) -> bool {
     bytes.windows(3).any(|it| it == [8, 1, 16]) && bytes.windows(2).any(|it| it == [24, 2])
 }
 
-/// The flags of both standbys yield the same cluster ID. The fence of one is held back, after all its
+/// Both standbys have the same flags. The fence of one is held back, after all its
 /// checks have passed, until the other has taken over.
 fn only_one_of_two_standbys_takes_over(source: &Server) {
     let flags = [

@@ -244,7 +244,9 @@ fn a_token_of_an_etcd_with_the_same_key_makes_its_client_log_in_again() {
     let token = format!("--auth-jwt-token={}", token.as_str().expect("a token"));
     let get = || ctl::run(&[standby.port()], &["get", "key", &token]);
     get().expect("it is proxied");
-    wait_until("it takes over", || root(standby.port(), "follow take-over").is_ok());
+    wait_until("it takes over", || {
+        root(standby.port(), "follow take-over --allow-direct-writes").is_ok()
+    });
     let text = get().expect_err("it is not bound to this cluster");
     assert!(text.contains("etcdserver: invalid auth token"), "{text}");
     root(standby.port(), "get key").expect("a new login works");
@@ -306,7 +308,9 @@ fn a_fenced_cored_renews_no_lease_and_its_successor_has_its_last_ttls_and_limits
     root(standby.port(), "user add fresh --no-password").expect("it is proxied");
     root(standby.port(), "limit set --of-user fresh --watchers 3").expect("the source knows it");
     root(source.port(), "auth disable").expect("disabled");
-    wait_until("it takes over", || root(standby.port(), "follow take-over").is_ok());
+    wait_until("it takes over", || {
+        root(standby.port(), "follow take-over --allow-direct-writes").is_ok()
+    });
 
     let limits = ctl::run(&[standby.port()], &["limit", "list"]).expect("the limits");
     assert!(["a/", "b/", "fresh"].iter().all(|it| limits.contains(it)), "{limits}");

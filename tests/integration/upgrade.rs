@@ -186,7 +186,9 @@ fn migration(binary: &Path) -> (Cluster, Cluster) {
 }
 
 fn take_over(standby: &Cluster) {
-    wait_until("it takes over", || ctl::run(&standby.ports(), &["follow", "take-over"]).is_ok());
+    wait_until("it takes over", || {
+        ctl::run(&standby.ports(), &crate::standby_faults::TAKE_OVER).is_ok()
+    });
     (0..3).for_each(|at| grant(standby, at));
 }
 

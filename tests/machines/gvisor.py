@@ -37,7 +37,7 @@ ledger.check(restored.clients[0])
 restored.kill()
 
 standby = Cluster("standby", binaries / "cored", 1, cores=1, follow=cluster.urls()[0])
-until("the takeover", lambda: ctl(standby, "follow", "take-over"), TIMEOUT_S)
+until("the takeover", lambda: ctl(standby, "follow", "take-over", "--allow-direct-writes"), TIMEOUT_S)
 cluster.kill()
 ledger.check(standby.clients[0])
 standby.kill()

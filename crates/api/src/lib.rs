@@ -84,6 +84,9 @@ pub struct Caller {
     pub token: Option<String>,
     /// Whether the call must fail if there is no leader (`hasleader: true`).
     pub requires_leader: bool,
+    /// Whether an administrator asks a standby itself (`cored-local: true`): to check a login that its
+    /// source cannot check, or to serve a watch from its own copy. Other calls ignore it.
+    pub asks_standby: bool,
     pub client_api_version: Option<String>,
     /// Whether the call came through the JSON gateway.
     pub json: bool,

@@ -87,6 +87,9 @@ pub(crate) enum Place {
     /// At the source, which still serves it after a takeover. The response is valid only if this
     /// cluster is confirmed to be a standby afterwards.
     Confirmed,
+    /// Like `Confirmed`, for a call whose effect a takeover would lose, because no fence stops it. It
+    /// waits while a takeover is in progress, both before it is sent and before it is acknowledged.
+    Held,
 }
 
 type Served<'a, T> = BoxFuture<'a, Result<T, Status>>;
@@ -212,7 +215,7 @@ table! {
     MemberList:           User    Small Read  Local     unary!(member_list), "cluster/member/list";
     MemberPromote:        Root    Small Admin Local     unary!(member_promote), "cluster/member/promote";
 
-    Alarm:                Checked Small Admin Source    unary!(alarm), "maintenance/alarm";
+    Alarm:                Checked Small Admin Held      unary!(alarm), "maintenance/alarm";
     Status:               User    Small Read  Local     unary!(status), "maintenance/status";
     Defragment:           Root    Small Admin Local     unary!(defragment), "maintenance/defragment";
     Hash:                 Root    Small Admin Source    unary!(hash), "maintenance/hash";
@@ -221,23 +224,23 @@ table! {
     MoveLeader:           Root    Small Admin Local     unary!(move_leader), "maintenance/transfer-leadership";
     Downgrade:            Root    Small Admin Local     unary!(downgrade), "maintenance/downgrade";
 
-    Authenticate:         Anyone  Small Write Source    waits!(authenticate), "auth/authenticate";
+    Authenticate:         Anyone  Small Write Held      waits!(authenticate), "auth/authenticate";
     AuthStatus:           Anyone  Small Read  Confirmed unary!(auth_status), "auth/status";
-    AuthEnable:           Root    Small Admin Confirmed command!(AuthEnableRequest), "auth/enable";
-    AuthDisable:          Root    Small Admin Confirmed command!(AuthDisableRequest), "auth/disable";
-    UserAdd:              Root    Names Admin Confirmed unary!(user_add), "auth/user/add";
+    AuthEnable:           Root    Small Admin Held      command!(AuthEnableRequest), "auth/enable";
+    AuthDisable:          Root    Small Admin Held      command!(AuthDisableRequest), "auth/disable";
+    UserAdd:              Root    Names Admin Held      unary!(user_add), "auth/user/add";
     UserGet:              Checked Names Admin Confirmed listing!(user_get), "auth/user/get";
     UserList:             Root    Small Admin Confirmed listing!(user_list), "auth/user/list";
-    UserDelete:           Root    Names Admin Confirmed command!(AuthUserDeleteRequest), "auth/user/delete";
-    UserChangePassword:   Root    Names Admin Confirmed unary!(change_password), "auth/user/changepw";
-    UserGrantRole:        Root    Names Admin Confirmed command!(AuthUserGrantRoleRequest), "auth/user/grant";
-    UserRevokeRole:       Root    Names Admin Confirmed command!(AuthUserRevokeRoleRequest), "auth/user/revoke";
-    RoleAdd:              Root    Names Admin Confirmed command!(AuthRoleAddRequest), "auth/role/add";
+    UserDelete:           Root    Names Admin Held      command!(AuthUserDeleteRequest), "auth/user/delete";
+    UserChangePassword:   Root    Names Admin Held      unary!(change_password), "auth/user/changepw";
+    UserGrantRole:        Root    Names Admin Held      command!(AuthUserGrantRoleRequest), "auth/user/grant";
+    UserRevokeRole:       Root    Names Admin Held      command!(AuthUserRevokeRoleRequest), "auth/user/revoke";
+    RoleAdd:              Root    Names Admin Held      command!(AuthRoleAddRequest), "auth/role/add";
     RoleGet:              Checked Names Admin Confirmed listing!(role_get), "auth/role/get";
     RoleList:             Root    Small Admin Confirmed listing!(role_list), "auth/role/list";
-    RoleDelete:           Root    Names Admin Confirmed command!(AuthRoleDeleteRequest), "auth/role/delete";
-    RoleGrantPermission:  Root    Keys  Admin Confirmed command!(AuthRoleGrantPermissionRequest), "auth/role/grant";
-    RoleRevokePermission: Root    Keys  Admin Confirmed command!(AuthRoleRevokePermissionRequest), "auth/role/revoke";
+    RoleDelete:           Root    Names Admin Held      command!(AuthRoleDeleteRequest), "auth/role/delete";
+    RoleGrantPermission:  Root    Keys  Admin Held      command!(AuthRoleGrantPermissionRequest), "auth/role/grant";
+    RoleRevokePermission: Root    Keys  Admin Held      command!(AuthRoleRevokePermissionRequest), "auth/role/revoke";
 
     Lock:                 Checked Keys  Write Source    waits!(lock, into_unknown), "lock/lock";
     Unlock:               Checked Keys  Write Source    unary!(unlock, into_unknown), "lock/unlock";

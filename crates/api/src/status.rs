@@ -50,12 +50,6 @@ pub(crate) const FENCED: Status = Status::fixed(
     "this cluster is fenced: another one is taking over from it, or has done so",
 );
 
-/// `Unavailable`, so that a client tries the standby's other members.
-pub(crate) const NO_FOLLOW_FLAG: Status = Status::fixed(
-    Code::Unavailable,
-    "this cluster is a standby, but this member was started without --follow",
-);
-
 /// Maximum message length. Some messages echo part of the request, which can be several MiB.
 const TEXT_BYTES_MAX: usize = 1024;
 

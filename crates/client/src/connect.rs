@@ -22,7 +22,7 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::connection::Connection;
+use super::connection::{ASKS_STANDBY, Connection};
 use super::{Call as _, Client, ClusterIdentity, Credentials, Error, RETRY_DELAY, unary};
 
 /// Needs no credentials and no quorum, in cored as in etcd.
@@ -177,7 +177,8 @@ impl Client {
         let Some(Credentials { name, password }) = settings.credentials.clone() else {
             return Ok(settings.token.clone());
         };
-        let mut stream = connection.start(AuthenticateRequest::PATH, None).await?;
+        let metadata = settings.logs_in_at_standby.then_some(ASKS_STANDBY).into_iter();
+        let mut stream = connection.start_with(AuthenticateRequest::PATH, metadata).await?;
         let request = AuthenticateRequest { name, password };
         match unary(&mut stream, &request, settings.send_bytes_max).await {
             Ok(AuthenticateResponse { token, .. }) => Ok(Some(token)),

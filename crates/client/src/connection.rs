@@ -23,6 +23,9 @@ use super::{ClusterIdentity, ClusterPin, Endpoint, Error, RANGE_STREAM, Settings
 /// ping too often, or that ping with no call open.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
+/// The metadata with which an administrator asks a standby itself, instead of its source.
+pub(crate) const ASKS_STANDBY: (&str, &str) = ("cored-local", "true");
+
 /// The close reason used when a keepalive ping times out.
 const SILENT: &str = "silent";
 

@@ -43,7 +43,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use connect::Login;
-use connection::Connection;
+use connection::{ASKS_STANDBY, Connection};
 pub use connection::{Stream, frame};
 pub use cored_config::discovery::Credentials;
 pub use cored_proto::call::{
@@ -219,6 +219,19 @@ impl Client {
     /// Opens a watch stream with one watcher.
     pub async fn watch(&self, create: WatchCreateRequest) -> Result<Stream, Error> {
         let mut stream = self.open(WatchRequest::PATH).await?;
+        stream.send(
+            &WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) },
+            false,
+        );
+        Ok(stream)
+    }
+
+    /// Like [`Client::watch`], but a standby serves it from its own copy. Needs the root role there.
+    pub async fn watch_copy(&self, create: WatchCreateRequest) -> Result<Stream, Error> {
+        let Login { connection, token } = self.connect_first().await?;
+        let metadata = token.as_deref().map(|token| ("token", token)).into_iter();
+        let mut stream =
+            connection.start_with(WatchRequest::PATH, metadata.chain([ASKS_STANDBY])).await?;
         stream.send(
             &WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) },
             false,

@@ -23,6 +23,9 @@ pub struct Settings {
     pub credentials: Option<Credentials>,
     /// An existing token to use instead of authenticating.
     pub token: Option<String>,
+    /// Whether a standby may check the login itself, if its source cannot. Such a token is valid only
+    /// for the calls that the standby serves, so this is for administrators.
+    pub logs_in_at_standby: bool,
     pub dial_timeout: Duration,
     /// Whether a client that has not met its cluster yet fails as soon as the ports of all endpoints
     /// are closed. Otherwise it waits for a member to start.

@@ -102,7 +102,7 @@ kinds! {
     }
     SourceLost "source_lost" RequestsFail {
         set: "the source of this standby is lost", cleared: "the source is no longer lost",
-        next: "Run `coredctl follow status`. If the source will not return, save a snapshot here and restore it.",
+        next: "Run `coredctl follow status`. If the source will not return, save a snapshot here and restore it, which discards the writes that had not arrived.",
         page: "../migration.md#if-the-source-is-lost"
     }
     SourceRejectsWrites "source_rejects_writes" WritesFail {

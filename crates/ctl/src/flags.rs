@@ -96,6 +96,8 @@ pub struct Context {
     pub out: Printer,
     /// Whether the command waits for a member to start, even without `--command-timeout`.
     pub waits_for_start: bool,
+    /// See [`Settings::logs_in_at_standby`].
+    pub logs_in_at_standby: bool,
 }
 
 impl Context {
@@ -117,7 +119,7 @@ impl Context {
         let hex = flags.hex || given(None, "hex", go::parse_bool)?.unwrap_or(false);
         let mut out = Printer::new(format, hex);
         out.is_etcdctl = is_plain;
-        Ok(Context { flags, out, waits_for_start: is_plain })
+        Ok(Context { flags, out, waits_for_start: is_plain, logs_in_at_standby: false })
     }
 
     pub fn has_command_timeout(&self) -> bool {
@@ -188,6 +190,7 @@ impl Context {
                 )?,
             },
             token,
+            logs_in_at_standby: self.logs_in_at_standby,
             dial_timeout: seconds(flags.dial_timeout, "dial-timeout", 2)?,
             fails_if_closed: !self.waits_for_start && !self.has_command_timeout(),
             command_timeout: seconds(flags.command_timeout, "command-timeout", 5)?,

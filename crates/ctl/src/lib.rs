@@ -204,6 +204,21 @@ async fn run(name: Name) -> Outcome {
     // These are usually started together with their servers.
     context.waits_for_start |=
         matches!(command, Command::Archive(_) | Command::Cluster(_) | Command::MakeMirror(_));
+    // A standby serves these itself, and must do so while its source is down.
+    context.logs_in_at_standby = matches!(
+        command,
+        Command::Follow(_)
+            | Command::Snapshot(_)
+            | Command::Member(_)
+            | Command::MoveLeader(_)
+            | Command::Endpoint(_)
+            | Command::Defrag(_)
+            | Command::Limit(_)
+            | Command::Status(_)
+            | Command::Report(_)
+            | Command::Hot(_)
+            | Command::Slow(_)
+    );
     let out = context.out.clone();
     let done = execute(command, context, name).await;
     // Flush even on failure, so that earlier output is not lost.

@@ -6,7 +6,7 @@
 //! verify       before a feed begins, the source must have the copy's history
 //! replicator   the leader runs a feed, and records the standby's state
 //! import       it imports each revision under the same number
-//! takeover     stop the source's writes ─▶ import its last revision ─▶ compare hashes ─▶ serve
+//! takeover     compare hashes ─▶ stop the source's writes ─▶ import its last revision ─▶ serve
 //! fence        the alarm that stops those writes
 //! ```
 //!

@@ -231,7 +231,11 @@ impl<'a, E: Environment> Replicator<'a, E> {
         Ok(())
     }
 
-    async fn perform(&mut self, feed: &mut SourceFeed<E>, work: Work) -> Result<(), Error> {
+    pub(super) async fn perform(
+        &mut self,
+        feed: &mut SourceFeed<E>,
+        work: Work,
+    ) -> Result<(), Error> {
         let source = self.source;
         let polled = match work {
             Work::Apply(first) => {
@@ -259,6 +263,11 @@ impl<'a, E: Environment> Replicator<'a, E> {
         // earlier import is in flight.
         self.send(self.next_import()).await?;
         self.sent_final_import = false;
+        if self.record.progress == Progress::TakingOver {
+            // The members hold calls back until they learn that it has failed.
+            let progress = Progress::Replicating;
+            self.write_record(SourceRecord { progress, ..(*self.record).clone() }).await?;
+        }
         // An interrupted takeover may have left the source fenced.
         let unfenced = self.unfence().await;
         match &self.record.progress {

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! check    the source is reachable, has no alarms, has the same users (else they are copied again),
-//!          and has the same hash at the same revision
-//! fence    log a random ID, and make the source reject writes under it. It still serves reads
-//!          and watches
+//!          and has the same hash at the same revision. Then the TTLs of all leases are read again
+//! begin    log a random ID. From then on, all members hold back the changes that no fence stops
+//! fence    make the source reject writes under that ID. It still serves reads and watches
 //! reach    import the source's last revision
 //! serve    if the source has this fence and no other, send the final import, after which this
 //!          cluster accepts writes
@@ -20,7 +20,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::standby::{Progress, SourceRecord, fence_id, is_fence};
 use cored_store::types::Revision;
 
-use super::feed::{RECHECKED_AT_TAKEOVER, RECHECKED_PER_POLL, Sink as _, has_users};
+use super::feed::{LEASES_PER_BATCH, RECHECKED_PER_POLL, Sink as _, Work, has_users};
 use super::replicator::{Replicator, SourceFeed};
 use super::{Command, Environment, Error, Remote as _, fence, until};
 
@@ -31,9 +31,6 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Attempts to compare the data, each of which a compaction of the source can overtake.
 const COMPARISONS_MAX: usize = 5;
 
-/// If the hash comparison took at most this long, it is repeated while the source is fenced.
-const QUICK_COMPARISON: Duration = Duration::from_millis(200);
-
 /// How many of its latest fences a standby remembers. An earlier one that is raised only then must be
 /// lifted by an operator.
 const FENCES_MAX: usize = 256;
@@ -42,7 +39,7 @@ const FENCES_MAX: usize = 256;
 const LAG_MAX: i64 = 1000;
 
 impl<E: Environment> Replicator<'_, E> {
-    /// Adds to `reasons` what blocks a takeover. Returns the report if there was one.
+    /// Adds to `reasons` what blocks a takeover. Returns the report, if it has more than those.
     pub(super) async fn execute(
         &mut self,
         command: Command,
@@ -52,7 +49,14 @@ impl<E: Environment> Replicator<'_, E> {
     ) -> Result<Option<StandbyReport>, Error> {
         match command {
             Command::Status => self.check_status(reasons).await?,
-            Command::Check => self.check(feed, reasons).await?,
+            Command::Check => {
+                let pause = self.check(feed, reasons).await?;
+                let expected_pause_ms = Some(pause.as_millis() as u64);
+                return Ok(Some(StandbyReport {
+                    expected_pause_ms,
+                    ..self.report(reasons.clone())
+                }));
+            }
             Command::TakeOver => {
                 self.check(feed, reasons).await?;
                 if reasons.is_empty() {
@@ -103,6 +107,7 @@ impl<E: Environment> Replicator<'_, E> {
             warnings: self.source.problems(),
             fence,
             waited_ms: None,
+            expected_pause_ms: None,
         }
     }
 
@@ -115,12 +120,12 @@ impl<E: Environment> Replicator<'_, E> {
         }
         self.lease_ids().await?;
         self.source_revision(self.source).await?;
-        self.check_source(reasons).await;
+        self.rehearse(reasons).await;
         Ok(())
     }
 
-    /// Runs the cheap checks of the source.
-    async fn check_source(&self, reasons: &mut Vec<String>) {
+    /// Runs every check that needs no replication, whether or not the others pass.
+    pub(super) async fn rehearse(&mut self, reasons: &mut Vec<String>) {
         let describe = |alarm: &pb::AlarmMember| {
             if is_fence(alarm) {
                 "the source is fenced: a cluster is taking over from it, or has".to_owned()
@@ -138,11 +143,6 @@ impl<E: Environment> Replicator<'_, E> {
             ),
             result => reasons.extend(result.err().as_ref().map(Error::to_string)),
         }
-    }
-
-    /// Runs every check that needs no replication, whether or not the others pass.
-    pub(super) async fn rehearse(&mut self, reasons: &mut Vec<String>) {
-        self.check_source(reasons).await;
         match fence::check_permission(self.source).await {
             Err(Error::Source(error)) => {
                 reasons.push(format!("cannot stop the source's writes: {error}"))
@@ -163,28 +163,32 @@ impl<E: Environment> Replicator<'_, E> {
         }
     }
 
-    /// Runs all takeover checks, including catching up and comparing hashes.
+    /// Runs all takeover checks, including catching up and comparing hashes. Returns how long those
+    /// steps took that a takeover repeats while the source is fenced.
     async fn check(
         &mut self,
         feed: &mut SourceFeed<E>,
         reasons: &mut Vec<String>,
-    ) -> Result<(), Error> {
+    ) -> Result<Duration, Error> {
         let source = self.source;
         let copied = source.unless_lost(feed.copy_users(self)).await;
+        let began = self.environment.now();
         self.rehearse(reasons).await;
         copied?;
+        let mut pause = None;
         for _ in 0..COMPARISONS_MAX {
             let latest = self.source_revision(feed.source()).await?;
             source.unless_lost(feed.catch_up_to(self, latest)).await?;
             source.unless_lost(feed.poll_state(self, RECHECKED_PER_POLL)).await?;
+            let pause = *pause.get_or_insert(self.environment.now() - began);
             // This must not end the watch, which could not be opened again below the compaction.
             match source.unless_lost(self.verify(feed.source())).await {
                 Err(Error::Overtaken(_)) => {}
-                verified => return verified,
+                verified => return verified.map(|()| pause),
             }
         }
         reasons.push("the source is compacted too often for its data to be compared".to_owned());
-        Ok(())
+        Ok(pause.unwrap_or_default())
     }
 
     async fn take_over(
@@ -192,9 +196,13 @@ impl<E: Environment> Replicator<'_, E> {
         feed: &mut SourceFeed<E>,
         is_abandoned: impl Fn() -> bool,
     ) -> Result<StandbyReport, Error> {
-        // The source has advanced during the check. Catch up first, so that the fence is brief.
+        // All work that grows with the data comes first, so that the fence is brief.
         let source = self.source;
-        source.unless_lost(feed.catch_up(self, LAG_MAX)).await?;
+        for _ in 0..=feed.lease_count() / LEASES_PER_BATCH {
+            source.unless_lost(feed.poll_state(self, LEASES_PER_BATCH)).await?;
+            source.unless_lost(feed.catch_up(self, LAG_MAX)).await?;
+            self.perform(feed, Work::Poll).await?;
+        }
         if is_abandoned() {
             return Err(Error::Rejected("the operator disconnected before the takeover".into()));
         }
@@ -206,6 +214,8 @@ impl<E: Environment> Replicator<'_, E> {
         }
         record.fences.push(fence);
         self.write_record(record).await?;
+        // A member may have acknowledged a change of the users before that record.
+        source.unless_lost(feed.copy_users(self)).await?;
         let began = self.environment.now();
         let finished = async {
             source.unless_lost(self.finish(feed, fence)).await?;
@@ -241,11 +251,7 @@ impl<E: Environment> Replicator<'_, E> {
         // This reads the revision again after each round, because a lease revocation that was already
         // in progress may still have deleted keys.
         feed.catch_up(self, 0).await?;
-        feed.poll_state(self, RECHECKED_AT_TAKEOVER).await?;
-        let is_quick = self.last_comparison.is_some_and(|(_, _, took)| took <= QUICK_COMPARISON);
-        if is_quick {
-            self.verify(feed.source()).await?;
-        }
+        feed.poll_state(self, RECHECKED_PER_POLL).await?;
         if has_users(feed.source(), &self.users).await? == Some(false) {
             let text = "users or roles of the source changed during the takeover; try again";
             return Err(Error::Rejected(text.to_owned()));

@@ -16,7 +16,7 @@
 //! each of the compared revisions exactly. Reading all keys each time would take too long for a large
 //! source, and a compaction could overtake it.
 //!
-//! A takeover repeats only the second comparison, because its feed has had one connection since the
+//! A takeover repeats only the second comparison, before its fence, because its feed has had one connection since the
 //! first.
 
 use std::collections::BTreeMap;

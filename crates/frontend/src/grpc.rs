@@ -181,6 +181,10 @@ fn metadata<'a>(
                 caller.common_name = None;
                 continue;
             }
+            b"cored-local" => {
+                caller.asks_standby = text == "true";
+                continue;
+            }
             b"hasleader" => {
                 caller.requires_leader = text == "true";
                 continue;

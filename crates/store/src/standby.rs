@@ -11,6 +11,10 @@ use cored_proto::etcdserverpb as pb;
 /// A standby is reported as stalled once `SourceRecord::caught_up_ms` is this far in the past.
 const STALLED_MS: u64 = 10_000;
 
+/// How far back a standby looks for writes that have bypassed it. A kubelet and an API server write
+/// every ten seconds.
+pub const WRITES_WINDOW_MS: u64 = 15_000;
+
 /// The lower 16 bits of the member ID in every fence alarm; see [`fence_id`].
 const FENCE_MARK: u64 = 0xfe2c;
 
@@ -170,6 +174,12 @@ pub fn fence_id(random: u64) -> u64 {
 pub fn is_fence(alarm: &pb::AlarmMember) -> bool {
     let has_type = matches!(alarm.alarm(), pb::AlarmType::Corrupt | pb::AlarmType::Fenced);
     has_type && alarm.member_id & 0xffff == FENCE_MARK
+}
+
+/// Stands for the name of a lock or an election in `ProxiedWrites`. It has only 16 bits, so that no
+/// client can make that list long.
+pub fn lock_hash(name: &[u8]) -> u32 {
+    crc32c::crc32c(name) & 0xffff
 }
 
 #[cfg(test)]

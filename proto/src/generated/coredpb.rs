@@ -147,6 +147,9 @@ pub struct StandbyReport {
     /// Only for a takeover: how long writes had to wait.
     #[prost(uint64, optional, tag = "18")]
     pub waited_ms: ::core::option::Option<u64>,
+    /// Only for a dry run: how long the calls took that a takeover makes while writes wait.
+    #[prost(uint64, optional, tag = "20")]
+    pub expected_pause_ms: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `StandbyReport`.
 pub mod standby_report {
@@ -213,14 +216,51 @@ pub mod standby_report {
         }
     }
 }
+/// The revisions of the source that were created by the writes that one member of a standby has proxied recently.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProxiedWrites {
+    /// The blocks cover the revisions after this one. 0 if the member has never reached its source.
+    #[prost(int64, tag = "1")]
+    pub after: i64,
+    /// If set, they cover none after this one, because a write has no response yet.
+    #[prost(int64, optional, tag = "2")]
+    pub until: ::core::option::Option<i64>,
+    /// How long ago the source had the revision `after`.
+    #[prost(uint64, tag = "3")]
+    pub window_ms: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub blocks: ::prost::alloc::vec::Vec<proxied_writes::Block>,
+    /// For each name in a proxied Lock or Campaign, the lower 16 bits of its CRC-32C. The blocks lack the revisions of
+    /// their keys.
+    #[prost(uint32, repeated, tag = "5")]
+    pub locks: ::prost::alloc::vec::Vec<u32>,
+}
+/// Nested message and enum types in `ProxiedWrites`.
+pub mod proxied_writes {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Block {
+        /// A multiple of 64.
+        #[prost(int64, tag = "1")]
+        pub first: i64,
+        /// Bit n stands for the revision first + n.
+        #[prost(uint64, tag = "2")]
+        pub bits: u64,
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StandbyStatusRequest {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbyStatusRequest {
+    #[prost(bool, tag = "1")]
+    pub with_writes: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StandbyStatusResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
     #[prost(message, optional, tag = "2")]
     pub report: ::core::option::Option<StandbyReport>,
+    /// Only if it was requested, and before the takeover.
+    #[prost(message, optional, tag = "3")]
+    pub writes: ::core::option::Option<ProxiedWrites>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TakeOverRequest {

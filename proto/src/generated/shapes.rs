@@ -56,6 +56,17 @@ static COREDPB__MEMBERREPLACERESPONSE: Shape = Shape { name: "coredpb.MemberRepl
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
 Field { name: "members", json_name: "members", number: 2, repeated: true, oneof: None, kind: Kind::Message(&ETCDSERVERPB__MEMBER) },
 ] };
+static COREDPB__PROXIEDWRITES: Shape = Shape { name: "coredpb.ProxiedWrites", oneofs: &["coredpb.ProxiedWrites._until"], fields: &[
+Field { name: "after", json_name: "after", number: 1, repeated: false, oneof: None, kind: Kind::Int64 },
+Field { name: "until", json_name: "until", number: 2, repeated: false, oneof: Some(0), kind: Kind::Int64 },
+Field { name: "window_ms", json_name: "windowMs", number: 3, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "blocks", json_name: "blocks", number: 4, repeated: true, oneof: None, kind: Kind::Message(&COREDPB__PROXIEDWRITES__BLOCK) },
+Field { name: "locks", json_name: "locks", number: 5, repeated: true, oneof: None, kind: Kind::Uint32 },
+] };
+static COREDPB__PROXIEDWRITES__BLOCK: Shape = Shape { name: "coredpb.ProxiedWrites.Block", oneofs: &[], fields: &[
+Field { name: "first", json_name: "first", number: 1, repeated: false, oneof: None, kind: Kind::Int64 },
+Field { name: "bits", json_name: "bits", number: 2, repeated: false, oneof: None, kind: Kind::Uint64 },
+] };
 static COREDPB__REPORTBACKUPREQUEST: Shape = Shape { name: "coredpb.ReportBackupRequest", oneofs: &[], fields: &[
 Field { name: "behind_seconds", json_name: "behindSeconds", number: 1, repeated: false, oneof: None, kind: Kind::Uint64 },
 Field { name: "from_archiver", json_name: "fromArchiver", number: 2, repeated: false, oneof: None, kind: Kind::Bool },
@@ -82,7 +93,7 @@ static COREDPB__ROSTERLISTRESPONSE: Shape = Shape { name: "coredpb.RosterListRes
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
 Field { name: "entries", json_name: "entries", number: 2, repeated: true, oneof: None, kind: Kind::Message(&COREDPB__ROSTERENTRY) },
 ] };
-static COREDPB__STANDBYREPORT: Shape = Shape { name: "coredpb.StandbyReport", oneofs: &["coredpb.StandbyReport._reason", "coredpb.StandbyReport._caught_up_ms", "coredpb.StandbyReport._source_revision", "coredpb.StandbyReport._heard_ms", "coredpb.StandbyReport._fence", "coredpb.StandbyReport._waited_ms"], fields: &[
+static COREDPB__STANDBYREPORT: Shape = Shape { name: "coredpb.StandbyReport", oneofs: &["coredpb.StandbyReport._reason", "coredpb.StandbyReport._caught_up_ms", "coredpb.StandbyReport._source_revision", "coredpb.StandbyReport._heard_ms", "coredpb.StandbyReport._fence", "coredpb.StandbyReport._waited_ms", "coredpb.StandbyReport._expected_pause_ms"], fields: &[
 Field { name: "follows", json_name: "follows", number: 1, repeated: false, oneof: None, kind: Kind::Bool },
 Field { name: "leads", json_name: "leads", number: 2, repeated: false, oneof: None, kind: Kind::Bool },
 Field { name: "state", json_name: "state", number: 3, repeated: false, oneof: None, kind: Kind::Enum(&COREDPB__STANDBYREPORT__STATE) },
@@ -98,6 +109,7 @@ Field { name: "rejections", json_name: "rejections", number: 15, repeated: true,
 Field { name: "warnings", json_name: "warnings", number: 16, repeated: true, oneof: None, kind: Kind::String },
 Field { name: "fence", json_name: "fence", number: 17, repeated: false, oneof: Some(4), kind: Kind::Uint64 },
 Field { name: "waited_ms", json_name: "waitedMs", number: 18, repeated: false, oneof: Some(5), kind: Kind::Uint64 },
+Field { name: "expected_pause_ms", json_name: "expectedPauseMs", number: 20, repeated: false, oneof: Some(6), kind: Kind::Uint64 },
 ] };
 static COREDPB__STANDBYREPORT__COMPARISON: Shape = Shape { name: "coredpb.StandbyReport.Comparison", oneofs: &[], fields: &[
 Field { name: "revision", json_name: "revision", number: 1, repeated: false, oneof: None, kind: Kind::Int64 },
@@ -105,10 +117,12 @@ Field { name: "equal", json_name: "equal", number: 2, repeated: false, oneof: No
 Field { name: "took_ms", json_name: "tookMs", number: 3, repeated: false, oneof: None, kind: Kind::Uint64 },
 ] };
 static COREDPB__STANDBYSTATUSREQUEST: Shape = Shape { name: "coredpb.StandbyStatusRequest", oneofs: &[], fields: &[
+Field { name: "with_writes", json_name: "withWrites", number: 1, repeated: false, oneof: None, kind: Kind::Bool },
 ] };
 static COREDPB__STANDBYSTATUSRESPONSE: Shape = Shape { name: "coredpb.StandbyStatusResponse", oneofs: &[], fields: &[
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
 Field { name: "report", json_name: "report", number: 2, repeated: false, oneof: None, kind: Kind::Message(&COREDPB__STANDBYREPORT) },
+Field { name: "writes", json_name: "writes", number: 3, repeated: false, oneof: None, kind: Kind::Message(&COREDPB__PROXIEDWRITES) },
 ] };
 static COREDPB__TAKEOVERREQUEST: Shape = Shape { name: "coredpb.TakeOverRequest", oneofs: &[], fields: &[
 Field { name: "dry_run", json_name: "dryRun", number: 1, repeated: false, oneof: None, kind: Kind::Bool },
@@ -617,6 +631,8 @@ pub(super) static SHAPES: &[&Shape] = &[&AUTHPB__PERMISSION,
 &COREDPB__LIMITSETRESPONSE,
 &COREDPB__MEMBERREPLACEREQUEST,
 &COREDPB__MEMBERREPLACERESPONSE,
+&COREDPB__PROXIEDWRITES,
+&COREDPB__PROXIEDWRITES__BLOCK,
 &COREDPB__REPORTBACKUPREQUEST,
 &COREDPB__REPORTBACKUPRESPONSE,
 &COREDPB__ROSTERAPPLYREQUEST,

@@ -54,17 +54,19 @@ fn open_directory(config: &Config) -> Result<DataDirectory, Failure> {
     tls::check_certificates(config)?;
     certificates::read(config);
     let unusable_data = std::env::var(UNUSABLE_DATA_VARIABLE).ok();
+    let mut standby = None;
     if unusable_data.is_none() {
         convert(config)?;
         cored_disk::staging::resume(config)?;
-        standby::copy(config)?;
+        standby = standby::begin(config)?;
     }
     let applies =
         config.has_auto_membership && (unusable_data.is_some() || applicant::needs_id(config)?);
     let data_dir = if applies {
         applicant::create_directory(config, unusable_data)?
     } else {
-        DataDirectory::open(config, || bootstrap::begin(config).map_err(Failure::from))?
+        let begin = || standby.map_or_else(|| bootstrap::begin(config), Ok);
+        DataDirectory::open(config, || begin().map_err(Failure::from))?
     };
     mounts::watch(config, &data_dir).map_err(system("watch the data directory"))?;
     Ok(data_dir)

@@ -25,15 +25,16 @@ use cored_peer::Route;
 use cored_store::cluster::Members;
 
 use crate::background::worker;
-use crate::cluster::peers;
+use crate::cluster::{bootstrap, peers};
 use crate::failure::Failure;
+use crate::startup::standby;
 
 /// Bounds of the exponential backoff between rounds, for example during an election.
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
 /// Copies a peer's checkpoint. Fails with `cored_disk::Error::Removed` if this member is removed in
-/// the meantime.
+/// the meantime, and with `bootstrap::Error::OtherCluster` if its standby was founded anew.
 pub(super) fn copy_checkpoint(
     checkpoints: &mut Checkpoints,
     mut purpose: Purpose,
@@ -71,6 +72,11 @@ pub(super) fn copy_checkpoint(
         thread::sleep(retry);
         retry = RETRY_MAX.min(2 * retry);
         update(&mut members, tls, timeouts);
+        if purpose != Purpose::Repair
+            && let Some(other) = standby::superseding_copy(config, &members)
+        {
+            return Err(bootstrap::Error::OtherCluster(other).into());
+        }
     }
     Err(cored_disk::Error::Removed { path: config.data_dir.clone() }.into())
 }

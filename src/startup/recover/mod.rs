@@ -67,7 +67,7 @@ pub(super) fn recover(opened: Opened) -> Result<Recovered, Failure> {
 
 impl StoredState {
     /// Fails if the data is corrupt, unreadable, or belongs to another member. Restarts the process
-    /// without the data if that holds nothing but a former ID.
+    /// without the data if that holds nothing but a former ID, or a superseded copy of a source.
     fn read(
         data_dir: DataDirectory,
         config: &Config,
@@ -76,14 +76,23 @@ impl StoredState {
         reserve: &DiskReserve,
     ) -> Result<StoredState, Failure> {
         let is_restart = data_dir.has_data();
-        let state = StoredState::load(data_dir, config, io, peer_tls, reserve)?;
+        let start_over = || -> Result<StoredState, Failure> {
+            Stage::begin(config)?.commit()?;
+            Err(restart_process(None))
+        };
+        let state = match StoredState::load(data_dir, config, io, peer_tls, reserve) {
+            Err(Failure::Cluster(bootstrap::Error::OtherCluster(_))) => return start_over(),
+            state => state?,
+        };
         let identity = state.data_dir.identity();
-        if is_restart && bootstrap::has_taken_a_former_id(config, identity, &state.members) {
+        let is_standby = state.logs.recovery.start.control.standby.is_active;
+        if is_restart && bootstrap::has_taken_a_former_id(config, identity, &state.members)
+            || is_standby && standby::superseding_copy(config, &state.members).is_some()
+        {
             // Open logs prepare files in the background.
             state.logs.close(identity)?;
             drop(state.data_dir);
-            Stage::begin(config)?.commit()?;
-            return Err(restart_process(None));
+            return start_over();
         }
         Ok(state)
     }

@@ -28,7 +28,7 @@ pub struct Member {
 pub struct Cluster {
     pub members: Vec<Member>,
     /// `--initial-cluster`.
-    list: String,
+    pub list: String,
 }
 
 impl Cluster {

@@ -8,6 +8,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use cored_proto::{Method, etcdserverpb as pb};
+use prost::Message as _;
 use serde_json::json;
 
 use crate::common::auth::{PASSWORD, add_user, enable_for_tenants, error_of, log_in, token_of};
@@ -334,7 +335,12 @@ fn a_standby_keeps_its_users_if_its_source_loses_them() {
     };
     assert_eq!(admitted_with("forged.1", standby_routes()), [""; 0]);
     let hot_page = routes().into_iter().filter(|route| route.path == "/debug/hot").collect();
-    assert_ne!(admitted_with(&token_of(port, "root"), hot_page), [""; 0]);
+    let login = pb::AuthenticateRequest { name: "root".into(), password: PASSWORD.into() };
+    let mut login = grpc::Request::new("/etcdserverpb.Auth/Authenticate", &login.encode_to_vec());
+    login.headers.push(("cored-local", "true"));
+    let issued = grpc::call(port, &login).messages.pop().expect("the standby checks the login");
+    let token = pb::AuthenticateResponse::decode(issued).expect("a response").token;
+    assert_ne!(admitted_with(&token, hot_page), [""; 0]);
 
     // Anyone can make themselves root at the empty source.
     let page = || Http::connect(port).request("GET", "/readyz", b"").expect("a response").text();

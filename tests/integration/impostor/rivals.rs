@@ -9,6 +9,7 @@ use super::host::{Host, PASSWORD, Session, identity_flags, operator};
 use super::world::{World, has_caught_up, is_in_state};
 use crate::common::Process;
 use crate::common::wait::pace;
+use crate::standby_faults::TAKE_OVER;
 
 impl World {
     /// At most one may win, and the cluster must then stay fenced. Afterwards, the operator stops both,
@@ -45,7 +46,7 @@ impl World {
         self.run("the fence is lifted", operator(&ports).args(["alarm", "disarm"]));
     }
 
-    /// Both have the same cluster ID, which is also that of a standby of one member.
+    /// Both have the same flags, which are also those of a standby of one member.
     fn start_rival(&self) -> Host {
         let first = &self.standby[0];
         let url = first.peer.url();
@@ -57,8 +58,7 @@ impl World {
 
     /// Starts both takeovers concurrently, and often restarts a migration at some point of its attempt.
     fn race_once(&mut self, rivals: &mut [Host; 2]) {
-        let take_over =
-            |rival: &Host| Process::spawn(operator(&[rival.port()]).args(["follow", "take-over"]));
+        let take_over = |rival: &Host| Process::spawn(operator(&[rival.port()]).args(TAKE_OVER));
         let attempts = rivals.each_ref().map(take_over);
         if self.random.coin() {
             pace(Duration::from_millis(self.random.below(200)));

@@ -22,7 +22,8 @@ use super::{Rule, Violation};
 use crate::common::client::Client;
 use crate::common::relay::Relay;
 use crate::common::wait::{Deadline, Period, pace};
-use crate::common::{self, ctl};
+use crate::common::{self, Process, ctl};
+use crate::standby_faults::TAKE_OVER;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -423,10 +424,35 @@ impl World {
         self.check_archive();
         self.archiver.stop(libc::SIGTERM);
         let ports: Vec<_> = self.standby.iter().map(|it| it.host.port()).collect();
-        self.run("the standby takes over", operator(&ports).args(["follow", "take-over"]));
+        self.take_over_while_users_change(&ports);
         if let Err(why) = self.history.compare(ports[0], revision) {
             self.violate(Rule::NoCopyIsMixed, format!("the standby after its takeover: {why}"));
         }
+    }
+
+    /// An administrator replaces a user through the standby, from the moment at which
+    /// its takeover begins. Every change that is acknowledged must survive.
+    fn take_over_while_users_change(&mut self, ports: &[u16]) {
+        let port = ports[self.random.index(ports.len())];
+        let mut session = Session::new(port, PASSWORD);
+        let mut users = self.history.users.last().expect("a state").names.clone();
+        self.wait_until("the standby takes over", |world| {
+            let mut attempt = Process::spawn(operator(ports).args(TAKE_OVER));
+            let mut has_ended = || attempt.child.try_wait().expect("a child").is_some();
+            while !has_ended() && !is_in_state(&world.standby[0].host, "taking over") {}
+            pace(Duration::from_micros(world.random.below(20_000)));
+            if let Some(name) = users.iter().find(|name| *name != "root").cloned() {
+                users.remove(&name);
+                session.change("Auth/UserDelete", &pb::AuthUserDeleteRequest { name });
+            }
+            let name = format!("late-{}", world.random.number());
+            session.add_user(&name);
+            users.insert(name);
+            attempt.end().0.success()
+        });
+        // Only the last state is possible now.
+        let revision = self.history.revision - 1;
+        self.history.users = vec![Users { revision, names: users, is_enabled: true }];
     }
 
     /// Prints the end of each log.

@@ -27,7 +27,7 @@ use futures_lite::future;
 use crate::admission::audit::AuditEntry;
 use crate::auth::authorize::Credential;
 use crate::call::Call;
-use crate::methods::{Access, Handler, Place, Size, properties};
+use crate::methods::{Access, Handler, Size, properties};
 use crate::shares::Charge;
 use crate::shares::memory::UNCHARGED_BYTES;
 use crate::status::{Code, Status};
@@ -135,7 +135,7 @@ impl Api {
             Box::pin(self.wait_for_auth()).await?;
         }
         // Most tokens that a standby sees were issued by its source, and will never arrive.
-        let waits = !self.may_proxy(call.method) && properties(call.method).waits_for_token();
+        let waits = !self.may_proxy(call) && properties(call.method).waits_for_token();
         call.who = self.identify_first(&mut call.caller, waits).await;
         if let (Some(user), Some(share)) = (call.who.user(), call.memory.share()) {
             share.identify(user);
@@ -144,16 +144,17 @@ impl Api {
     }
 
     async fn admit(&self, call: &mut Call) -> Result<(), Status> {
-        self.require_source(call.method)?;
-        let may_proxy = self.may_proxy(call.method);
-        if may_proxy && matches!(call.who, Credential::Invalid) {
-            call.is_known_at_source = Box::pin(self.is_known_at_source(call)).await;
+        // This member's own state counts wherever the call is served.
+        self.require_leader(call)?;
+        if matches!(call.who, Credential::Invalid) {
+            call.is_known_at_source =
+                self.may_proxy(call) && Box::pin(self.is_known_at_source(call)).await;
+            self.check_late_watch(call)?;
         }
         if call.is_stranger() && !self.queue.is_auth_disabled() {
             admit_stranger(call)?;
         }
-        if !may_proxy {
-            self.require_leader(call)?;
+        if !self.may_proxy(call) {
             time_authorization(call);
             call.permit = self.authorize(call, &call.who).await?;
         }
@@ -174,6 +175,9 @@ impl Api {
     async fn authorize(&self, call: &Call, who: &Credential) -> Result<Option<Permit>, Status> {
         match properties(call.method).access {
             Access::Anyone => Ok(self.queue.auth().ok().map(|auth| auth.permit())),
+            Access::Checked if self.watches_copy(call) => {
+                Box::pin(self.authorize_root(call, who)).await.map(Some)
+            }
             Access::Checked => Ok(Some(self.queue.auth()?.permit())),
             Access::User => Box::pin(self.authorize_user(call, who)).await.map(Some),
             Access::Root if call.method == Method::Snapshot => {
@@ -292,38 +296,25 @@ impl Api {
         }
     }
 
+    /// Serves a stream here or at a standby's source, for as long as this member's state allows it.
     async fn serve_stream(
         &self,
         call: &Call,
-        mut requests: stream::Requests,
+        requests: stream::Requests,
         responses: &Responses,
         is_resumed: bool,
     ) -> Result<(), Status> {
-        if !is_resumed && let Some(source) = self.source_for(call) {
-            return self.proxy_stream(source, call, requests, responses).await;
-        }
-        let Handler::Stream(serve) = properties(call.method).handler else {
-            return Err(Status::unimplemented(call.method.name()));
+        let served = async {
+            match self.source_for(call) {
+                Some(source) if !is_resumed => {
+                    Box::pin(self.proxy_stream(source, call, requests, responses)).await
+                }
+                _ => self.serve_stream_here(call, requests, responses, is_resumed).await,
+            }
         };
-        // A standby has left the call to its source, but serves it itself after all.
-        let mut readmitted = None;
-        if call.permit.is_none() && !is_resumed {
-            self.require_leader(call)?;
-            let permit = self.authorize(call, &self.identify(call)).await?;
-            readmitted = Some(Box::new(Call { permit, ..call.clone() }));
-        }
-        let call = readmitted.as_deref().unwrap_or(call);
         let disconnected = async {
             responses.closed().await;
             Ok(())
-        };
-        let served = async {
-            match serve(self, call, &mut requests, responses).await {
-                Err(status) if status == Status::CORRUPT => {
-                    Err(Box::pin(self.corrupt_status()).await)
-                }
-                end => end,
-            }
         };
         let served = future::or(served, disconnected);
         if call.requires_leader {
@@ -333,9 +324,27 @@ impl Api {
         }
     }
 
-    /// Whether this cluster is a standby that leaves the method to its source.
-    fn may_proxy(&self, method: Method) -> bool {
-        self.followed().is_some() && properties(method).place != Place::Local
+    async fn serve_stream_here(
+        &self,
+        call: &Call,
+        mut requests: stream::Requests,
+        responses: &Responses,
+        is_resumed: bool,
+    ) -> Result<(), Status> {
+        let Handler::Stream(serve) = properties(call.method).handler else {
+            return Err(Status::unimplemented(call.method.name()));
+        };
+        // A standby has left the call to its source, but serves it itself after all.
+        let mut readmitted = None;
+        if call.permit.is_none() && !is_resumed {
+            let permit = self.authorize(call, &self.identify(call)).await?;
+            readmitted = Some(Box::new(Call { permit, ..call.clone() }));
+        }
+        let call = readmitted.as_deref().unwrap_or(call);
+        match serve(self, call, &mut requests, responses).await {
+            Err(status) if status == Status::CORRUPT => Err(Box::pin(self.corrupt_status()).await),
+            end => end,
+        }
     }
 
     fn require_leader(&self, call: &Call) -> Result<(), Status> {

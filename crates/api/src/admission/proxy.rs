@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! write rejected by the source during the takeover    waits, then runs here
+//! login, or change of users or alarms                 waits, then runs here
 //! read that overlaps the takeover                     is retried here
 //! pending Lock or Campaign                            continues here
 //! stream                                              closes; the client reopens it
@@ -27,9 +28,9 @@ use prost::Message as _;
 use crate::call::Call;
 use crate::methods::{Effect, Handler, Place, properties};
 use crate::shares::memory::UNCHARGED_BYTES;
-use crate::status::{Code, FENCED, NO_FOLLOW_FLAG, Status};
+use crate::status::{Code, FENCED, Status};
 use crate::stream::{Requests, Responses};
-use crate::upstream::{STREAM_MESSAGE_BYTES, STREAM_WINDOW_BYTES, StreamEvent, Upstream};
+use crate::upstream::{self, STREAM_MESSAGE_BYTES, STREAM_WINDOW_BYTES, StreamEvent, Upstream};
 use crate::{Api, Caller, Response, validate};
 
 /// Delay before retrying a write that the source rejected. During a takeover, an alarm makes the
@@ -38,10 +39,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum attempts for a write that the source rejects during a takeover, after which the client
 /// gets the error. A takeover completes in less time than these attempts take.
-const ATTEMPTS_MAX: usize = 2400;
+const ATTEMPTS_MAX: u32 = 2400;
 
 /// A fence that has rejected a write this often is reported, unless it is this cluster's own.
-const REPORTED_ATTEMPTS: usize = 200;
+const REPORTED_ATTEMPTS: u32 = 200;
+
+/// For how long after a takeover a client may still arrive with a token that it has just got.
+const LATE_TOKEN_MS: u64 = 10_000;
 
 /// What a stream can hold while its client does not read: the window, and a message in each of the
 /// two queues and the task between them.
@@ -59,18 +63,16 @@ fn is_fenced(status: &Status) -> bool {
 
 const SOURCE_LOST: Status = Status::fixed(Code::Unavailable, "the source has no quorum");
 
-/// Makes a call whose purpose is to identify an operator, who must not wait for a lost source.
-async fn ask(
+/// Waits for a call whose purpose is to identify an operator, who must not wait for a lost source.
+async fn unless_lost(
     source: &dyn Upstream,
-    method: Method,
-    caller: &Caller,
-    request: Bytes,
+    call: impl Future<Output = Result<Bytes, Status>>,
 ) -> Result<Bytes, Status> {
     let lost = async {
         source.lost().await;
         Err(SOURCE_LOST)
     };
-    or(lost, async { source.call(method, caller, request, false).await }).await
+    or(lost, call).await
 }
 
 impl Api {
@@ -92,7 +94,7 @@ impl Api {
 
     /// Fails if this is a standby without the latest data of its source.
     pub(crate) fn check_standby(&self) -> Result<(), Status> {
-        if self.settings.source.is_some() {
+        if self.settings.source.is_some() || self.queue.view().follows {
             // Until the member has replayed its log, it does not know its record either.
             self.queue.auth()?;
         }
@@ -103,16 +105,25 @@ impl Api {
         Err(Status { code: Code::Unavailable, message: state.name().into() })
     }
 
-    /// Fails a call that needs the source, at a standby's member that was not told where that is. Its
-    /// own data is stale. An administrator may still log in, compare that data and save it.
-    #[inline]
-    pub(super) fn require_source(&self, method: Method) -> Result<(), Status> {
-        if self.settings.source.is_some() || !self.queue.view().follows {
-            return Ok(());
-        }
-        let is_own = properties(method).place == Place::Local
-            || matches!(method, Method::Authenticate | Method::HashKV | Method::Snapshot);
-        if is_own { Ok(()) } else { Err(NO_FOLLOW_FLAG) }
+    /// Fails a watch stream whose token the source may have issued just before the takeover. etcd's Go
+    /// client logs in again after this error, whereas it ends a watcher whose token is rejected.
+    pub(super) fn check_late_watch(&self, call: &Call) -> Result<(), Status> {
+        let view = self.queue.view();
+        let is_late = view.followed_ms.is_some_and(|ms| view.now_ms < ms + LATE_TOKEN_MS);
+        let is_watch = call.method == Method::Watch && !call.json;
+        if is_late && is_watch && !view.follows { Err(Status::STOPPED) } else { Ok(()) }
+    }
+
+    /// Whether an administrator watches a standby's own copy.
+    pub(super) fn watches_copy(&self, call: &Call) -> bool {
+        call.asks_standby && call.method == Method::Watch && self.followed().is_some()
+    }
+
+    /// Whether this cluster is a standby that normally leaves the call to its source.
+    pub(super) fn may_proxy(&self, call: &Call) -> bool {
+        self.followed().is_some()
+            && properties(call.method).place != Place::Local
+            && !self.watches_copy(call)
     }
 
     /// Returns the source if this call must be proxied.
@@ -120,8 +131,7 @@ impl Api {
         let source = self.followed()?;
         // The source has the better backup, unless this cluster may have the only copy of some data.
         let is_only_copy = || source.is_lost() || self.standby_state() == State::Diverged;
-        let is_own = properties(call.method).place == Place::Local
-            || call.method == Method::Snapshot && is_only_copy();
+        let is_own = !self.may_proxy(call) || call.method == Method::Snapshot && is_only_copy();
         if is_own { None } else { Some(source) }
     }
 
@@ -132,10 +142,11 @@ impl Api {
         source: &dyn Upstream,
         caller: &Call,
         request: &Bytes,
-    ) -> Option<Result<Response, Status>> {
+    ) -> Result<Option<Response>, Status> {
         let method = caller.method;
+        self.queue.check_open()?;
         if caller.is_raw && matches!(method, Method::LeaseGrant | Method::LeaseRevoke) {
-            return Some(Err(NO_TTL));
+            return Err(NO_TTL);
         }
         let row = properties(caller.method);
         let bytes = match row.handler {
@@ -149,13 +160,21 @@ impl Api {
         let held = caller.memory.reserve(bytes + copies_bytes).await;
         let is_read_txn = method == Method::Txn && self.is_read_only_txn(request);
         let is_read = row.effect == Effect::Read || is_read_txn;
+        let is_login = method == Method::Authenticate;
+        // An administrator must get in to see why a standby has no quorum, or is stuck in a takeover.
+        let is_administrator = is_login && caller.asks_standby;
+        let is_held = row.place == Place::Held && !is_administrator;
         for attempt in 0..ATTEMPTS_MAX {
-            let response = async {
-                Some(match method {
-                    Method::Authenticate => ask(source, method, caller, request.clone()).await,
-                    _ => source.call(method, caller, request.clone(), is_read).await,
-                })
-            };
+            if is_held {
+                self.await_takeover().await?;
+            }
+            if !self.queue.view().follows {
+                return Ok(None);
+            }
+            let header = Some(self.queue.header(0));
+            let call = source.call(method, caller, request.clone(), is_read, header);
+            let response =
+                async { Some(if is_login { unless_lost(source, call).await } else { call.await }) };
             let taken_over = async {
                 if waits {
                     self.queue.taken_over().await;
@@ -164,52 +183,44 @@ impl Api {
                 }
                 None
             };
-            let response = or(pin!(response), pin!(taken_over)).await?;
-            match response {
+            let Some(response) = or(pin!(response), pin!(taken_over)).await else {
+                return Ok(None);
+            };
+            let message = match response {
+                Ok(message) => message,
                 Err(status) if is_fenced(&status) => {
                     if attempt >= REPORTED_ATTEMPTS && self.standby_state() != State::TakingOver {
                         self.note_rejected_write(&status);
                     }
                     or(self.queue.taken_over(), (self.settings.sleep)(RETRY_DELAY)).await;
-                    if !self.queue.view().follows {
-                        return None;
+                    continue;
+                }
+                Err(status) if is_administrator && self.logs_in_here(&status) => return Ok(None),
+                Err(status) => {
+                    if status.message == Status::NO_SPACE.message {
+                        self.note_rejected_write(&status);
                     }
+                    return Err(status);
                 }
-                Err(status) if status.message == Status::NO_SPACE.message => {
-                    self.note_rejected_write(&status);
-                    return Some(Err(status));
-                }
-                Err(status) if method == Method::Authenticate && self.logs_in_here(&status) => {
-                    return None;
-                }
-                response => {
-                    // After a takeover, the source still serves reads and accepts user changes.
-                    // Such a response is valid only if this cluster is still a standby.
-                    let needs_confirmation = is_read_txn || row.place == Place::Confirmed;
-                    if needs_confirmation && response.is_ok() {
-                        caller.has_effect_at_source.set(!is_read);
-                        match self.confirm_standby().await {
-                            Ok(true) => {}
-                            Ok(false) => return None,
-                            Err(status) => return Some(Err(status)),
-                        }
-                    }
-                    if method == Method::Authenticate
-                        && let Ok(response) = &response
-                    {
-                        self.note_proxied_login(request, response);
-                        if let Ok(login) = pb::AuthenticateRequest::decode(request.clone())
-                            && let Ok(issued) = pb::AuthenticateResponse::decode(response.clone())
-                            && let Err(status) = self.adopt_token(caller, login, issued.token).await
-                        {
-                            return Some(Err(status));
-                        }
-                    }
-                    return Some(response.map(|message| Response::whole(message, held)));
-                }
+            };
+            // After a takeover, the source still serves reads and accepts user changes. Such a
+            // response is valid only if this cluster is still a standby.
+            let is_valid = if is_held {
+                caller.has_effect_at_source.set(!is_login);
+                self.confirm_no_takeover().await?
+            } else {
+                !(is_read_txn || row.place == Place::Confirmed) || self.confirm_standby().await?
+            };
+            if !is_valid {
+                return Ok(None);
             }
+            if is_login {
+                self.note_proxied_login(request, &message);
+                self.adopt_token(caller, request, &message).await?;
+            }
+            return Ok(Some(Response::whole(message, held)));
         }
-        Some(Err(Status::CORRUPT))
+        Err(Status::CORRUPT)
     }
 
     fn note_rejected_write(&self, status: &Status) {
@@ -219,8 +230,9 @@ impl Api {
         conditions.note(Finding::new(Kind::SourceRejectsWrites, cause));
     }
 
-    /// Whether a login that has failed at the source is checked here instead. Operators must be able
-    /// to authenticate even if the source is down, has lost its users, or has been replaced.
+    /// Whether an administrator's login is checked here after it has failed at the source: if that is
+    /// down, has lost its users, or has been replaced. No other client may get such a token, because
+    /// the source would reject it later, and etcd's Go client then ends its watchers.
     fn logs_in_here(&self, status: &Status) -> bool {
         let has_no_auth = status.message == Status::AUTH_NOT_ENABLED.message;
         let has_other_users = has_no_auth || self.standby_state() == State::Diverged;
@@ -244,8 +256,8 @@ impl Api {
             count_only: true,
             ..Default::default()
         };
-        let read = source.call(Method::Range, caller, range.encode_to_vec().into(), true).await;
-        let is_known = match read {
+        let range = range.encode_to_vec().into();
+        let is_known = match source.call(Method::Range, caller, range, true, None).await {
             Ok(_) => true,
             Err(status) => status.code == Code::PermissionDenied,
         };
@@ -271,6 +283,20 @@ impl Api {
         Ok(self.queue.view().follows)
     }
 
+    /// Waits while this member knows of a takeover in progress.
+    pub(crate) async fn await_takeover(&self) -> Result<(), Status> {
+        or(self.queue.takeover_ended(), (self.settings.sleep)(RETRY_DELAY * ATTEMPTS_MAX)).await;
+        if self.queue.view().is_taking_over() { Err(Status::TIMEOUT) } else { Ok(()) }
+    }
+
+    /// Like [`Api::confirm_standby`], but waits for the end of a takeover in progress. If this cluster
+    /// is then still a standby, any later takeover sees what the source had done before this call.
+    pub(crate) async fn confirm_no_takeover(&self) -> Result<bool, Status> {
+        self.confirm_standby().await?;
+        self.await_takeover().await?;
+        Ok(self.queue.view().follows)
+    }
+
     /// Proxies a streaming call until this cluster takes over.
     pub(crate) async fn proxy_stream(
         &self,
@@ -279,6 +305,15 @@ impl Api {
         mut requests: Requests,
         responses: &Responses,
     ) -> Result<(), Status> {
+        self.queue.check_open()?;
+        // Another member may have taken over, and issued this token. The source would reject it, and
+        // etcd's Go client would end its watchers.
+        if caller.method == Method::Watch
+            && caller.token.is_some()
+            && !self.confirm_standby().await?
+        {
+            return Err(Status::STOPPED);
+        }
         let (input, mut output) = source.stream(caller.method, caller);
         // After a takeover, the source would still serve ranges and renew leases that have expired
         // here. So check before each such response that this cluster is still a standby.
@@ -323,6 +358,7 @@ impl Api {
                 if needs_confirmation && !self.confirm_standby().await? {
                     return Err(Status::STOPPED);
                 }
+                let message = upstream::with_header(caller.method, message, self.queue.header(0));
                 let _sending = held.take().map(|held| held.start_sending(message.len()));
                 responses.push(message);
                 if responses.queued_bytes() > UNCHARGED_BYTES {
@@ -337,11 +373,7 @@ impl Api {
             self.queue.taken_over().await;
             Err(Status::STOPPED)
         };
-        let disconnected = async {
-            responses.closed().await;
-            Ok(())
-        };
-        or(or(disconnected, taken_over), or(response, call)).await
+        or(taken_over, or(response, call)).await
     }
 
     /// Probes the source with a read, if this cluster is a standby. A rejection for lack of a token
@@ -352,7 +384,7 @@ impl Api {
     ) -> Option<Result<(), Status>> {
         let source = self.followed()?;
         let read = source
-            .call(Method::Range, &Caller::default(), range.encode_to_vec().into(), true)
+            .call(Method::Range, &Caller::default(), range.encode_to_vec().into(), true, None)
             .await;
         Some(match read {
             Err(status) if status.message == Status::USER_EMPTY.message => Ok(()),
@@ -372,14 +404,17 @@ impl Api {
         if self.standby_state() == State::Diverged {
             return None;
         }
-        match ask(source, method, caller, Bytes::new()).await {
+        let ask = |method, caller: &Caller| {
+            unless_lost(source, source.call(method, caller, Bytes::new(), false, None))
+        };
+        match ask(method, caller).await {
             Ok(_) => {}
             Err(status) if status.code == Code::Unavailable => return None,
             Err(status) => return Some(Err(status)),
         }
         if !self.queue.is_auth_disabled() {
             // The source may have lost its users with its disk.
-            let stranger = ask(source, Method::UserList, &Caller::default(), Bytes::new()).await;
+            let stranger = ask(Method::UserList, &Caller::default()).await;
             // Early releases of etcd 3.4 look up the empty name.
             let denials =
                 [Status::USER_EMPTY.message, Status::from(AuthError::UserNotFound).message];
@@ -396,7 +431,7 @@ mod tests {
     use std::sync::Arc;
     use std::task::{Context, Poll, Waker};
 
-    use cored_proto::coredpb::StandbyReport;
+    use cored_proto::coredpb::{ProxiedWrites, StandbyReport};
     use tokio::sync::mpsc;
 
     use super::*;
@@ -415,6 +450,7 @@ mod tests {
             _: &Caller,
             _: Bytes,
             _: bool,
+            _: Option<pb::ResponseHeader>,
         ) -> BoxFuture<'static, Result<Bytes, Status>> {
             Box::pin(async { Ok(Bytes::new()) })
         }
@@ -433,6 +469,10 @@ mod tests {
 
         fn is_lost(&self) -> bool {
             false
+        }
+
+        fn proxied_writes(&self) -> ProxiedWrites {
+            unreachable!("there is no operator")
         }
 
         fn command(&self, _: Command) -> BoxFuture<'_, Option<StandbyReport>> {

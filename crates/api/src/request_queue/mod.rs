@@ -238,7 +238,8 @@ impl RequestQueue {
     pub fn publish(&self, update: impl FnOnce(&mut EngineView)) {
         let mut shared = self.view.borrow_mut();
         let view = Rc::make_mut(&mut shared);
-        let awaited = |view: &EngineView| (view.follows, view.auth.is_some());
+        let awaited =
+            |view: &EngineView| (view.follows, view.is_taking_over(), view.auth.is_some());
         let before = awaited(view);
         update(view);
         let has_changed = awaited(view) != before;
@@ -351,7 +352,7 @@ impl RequestQueue {
     }
 
     #[inline]
-    fn check_open(&self) -> Result<(), Error> {
+    pub(crate) fn check_open(&self) -> Result<(), Error> {
         self.closed.get().map_or(Ok(()), Err)
     }
 
@@ -482,6 +483,18 @@ impl RequestQueue {
     /// Completes once this cluster is not a standby.
     pub fn taken_over(&self) -> ViewFuture<'_> {
         ViewFuture { queue: self, number: self.number(), holds: |queue| !queue.view().follows }
+    }
+
+    /// Completes once no takeover is in progress.
+    pub(crate) fn takeover_ended(&self) -> ViewFuture<'_> {
+        let holds = |queue: &RequestQueue| !queue.view().is_taking_over();
+        ViewFuture { queue: self, number: self.number(), holds }
+    }
+
+    /// Completes once users and roles are known, or this member's data is that of a standby.
+    pub fn auth_known_or_standby(&self) -> ViewFuture<'_> {
+        let holds = |queue: &RequestQueue| queue.auth().is_ok() || queue.view().follows;
+        ViewFuture { queue: self, number: self.number(), holds }
     }
 
     /// Completes once users and roles are known, or the member stops.

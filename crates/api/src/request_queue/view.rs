@@ -7,14 +7,15 @@ use cored_engine::Engine;
 use cored_engine::route::RangeMap;
 use cored_store::auth::Store;
 use cored_store::format_version::ClusterVersion;
-use cored_store::standby::SourceRecord;
+use cored_store::standby::{Progress, SourceRecord};
 use cored_store::tenants::Tenants;
 
 /// The engine's state at the end of its latest turn. No call runs during a turn, so one that has a
 /// reply sees at least the state from which that reply was made.
 #[derive(Clone, Debug, Default)]
 pub struct EngineView {
-    /// Users and roles, or `None` until the engine [knows them](Engine::auth).
+    /// Users and roles, or `None` until the engine [knows them](Engine::auth). No call is admitted
+    /// before that, so a member of a standby also has `None` if it has no source to proxy calls to.
     pub auth: Option<Arc<Store>>,
     pub tenants: Arc<Tenants>,
     /// Which lane owns which keys.
@@ -35,6 +36,10 @@ pub struct EngineView {
     pub is_behind: bool,
     /// Whether this cluster is a standby, which proxies calls to its source.
     pub follows: bool,
+    /// When this core last saw that.
+    pub followed_ms: Option<u64>,
+    /// Whether this member was started with `--follow`, which never changes.
+    pub has_source: bool,
     pub source_record: Arc<SourceRecord>,
     /// Whether another cluster has stopped this one's writes, in order to take over.
     pub is_fenced: bool,
@@ -59,6 +64,11 @@ impl EngineView {
         self.has_peers && !(self.has_outlived_quorum && has_no_users)
     }
 
+    /// Whether this cluster is a standby whose takeover has begun, and has neither succeeded nor failed.
+    pub(crate) fn is_taking_over(&self) -> bool {
+        self.follows && matches!(self.source_record.progress, Progress::TakingOver)
+    }
+
     /// The term for the header of a response that was read at `revision`, which is 0 if it has none.
     /// Clients recognize a stale member by its term, so that rises with the data, not with an election.
     pub(crate) fn term_at(&self, revision: i64) -> u64 {
@@ -68,7 +78,12 @@ impl EngineView {
 
     /// Updates the fields that come from the engine itself.
     pub fn copy_from(&mut self, engine: &Engine) {
-        match (&mut self.auth, engine.auth()) {
+        self.follows = engine.is_standby();
+        if self.follows {
+            self.followed_ms = Some(self.now_ms);
+        }
+        let auth = if self.follows && !self.has_source { None } else { engine.auth() };
+        match (&mut self.auth, auth) {
             (Some(own), Some(current)) if Arc::ptr_eq(own, current) => {}
             (own, current) => *own = current.cloned(),
         }
@@ -87,7 +102,6 @@ impl EngineView {
         self.epoch_revision = engine.control().epoch.resume.revision.0;
         self.leader_id = engine.leader_id();
         self.is_behind = engine.order().leader().is_behind();
-        self.follows = engine.is_standby();
         self.is_fenced = engine.control().alarms.is_fenced();
         self.is_joining = engine.is_joining();
     }

@@ -12,12 +12,12 @@ use cored_proto::authpb::{Permission, permission::Type};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{AuthError, Command, Hash, IssuedToken, ROOT};
 
-use crate::Api;
 use crate::auth::jwt::Binding;
 use crate::auth::passwords::truncate_password;
 use crate::auth::tokens::ADOPTED;
 use crate::call::Call;
 use crate::status::Status;
+use crate::{Api, decode};
 
 impl Api {
     pub(crate) async fn auth_status(
@@ -97,10 +97,11 @@ impl Api {
     pub(crate) async fn adopt_token(
         &self,
         call: &Call,
-        login: pb::AuthenticateRequest,
-        token: String,
+        login: &Bytes,
+        response: &Bytes,
     ) -> Result<(), Status> {
-        let pb::AuthenticateRequest { name, password } = login;
+        let pb::AuthenticateRequest { name, password } = decode(login.clone())?;
+        let pb::AuthenticateResponse { token, .. } = decode(response.clone())?;
         let (hash, since) = {
             let auth = self.queue.auth()?;
             match auth.user(&name) {

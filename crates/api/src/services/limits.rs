@@ -60,13 +60,17 @@ impl Api {
         mut request: coredpb::LimitSetRequest,
     ) -> Result<coredpb::LimitSetResponse, Status> {
         self.queue.read_index().await?;
+        self.await_takeover().await?;
         if let Some(source) = self.followed() {
             // A standby copies the limits of a cored, which would undo a change made only here.
-            match source.call(Method::LimitSet, call, request.encode_to_vec().into(), false).await {
+            let encoded = request.encode_to_vec().into();
+            match source.call(Method::LimitSet, call, encoded, false, None).await {
                 Err(status) if status.code == Code::Unimplemented => {}
                 Err(status) => return Err(status),
                 Ok(_) => {
                     call.has_effect_at_source.set(true);
+                    // A takeover that has read the earlier limits would undo the change here.
+                    self.confirm_no_takeover().await?;
                     // The limits of a user who has not been copied yet arrive with the next poll.
                     request.limits.retain(|limit| !self.lacks_user(limit));
                 }

@@ -5,8 +5,8 @@ use cored_store::standby::State;
 
 use crate::Api;
 use crate::call::Call;
-use crate::status::{Code, NO_FOLLOW_FLAG, Status};
-use crate::upstream::Command;
+use crate::status::{Code, Status};
+use crate::upstream::{Command, Upstream};
 
 const NO_STANDBY: Status = Status::fixed(Code::FailedPrecondition, "this cluster is not a standby");
 
@@ -14,11 +14,13 @@ impl Api {
     pub(crate) async fn standby_status(
         &self,
         _: &Call,
-        _: coredpb::StandbyStatusRequest,
+        request: coredpb::StandbyStatusRequest,
     ) -> Result<coredpb::StandbyStatusResponse, Status> {
         let report = self.run_standby_command(Command::Status).await?;
         let header = Some(self.queue.header(report.revision));
-        Ok(coredpb::StandbyStatusResponse { header, report: Some(report) })
+        let source = if request.with_writes { self.followed() } else { None };
+        let writes = source.map(Upstream::proxied_writes);
+        Ok(coredpb::StandbyStatusResponse { header, report: Some(report), writes })
     }
 
     /// Canceling the call abandons a takeover that has not fenced the source yet.
@@ -37,10 +39,7 @@ impl Api {
         &self,
         command: Command,
     ) -> Result<coredpb::StandbyReport, Status> {
-        let Some(source) = &self.settings.source else {
-            let follows = self.queue.view().follows;
-            return Err(if follows { NO_FOLLOW_FLAG } else { NO_STANDBY });
-        };
+        let source = self.settings.source.as_ref().ok_or(NO_STANDBY)?;
         match source.command(command).await {
             Some(report) => Ok(report),
             None if self.queue.view().follows => Err(Status::TOO_MANY_REQUESTS),

@@ -14,9 +14,11 @@ use super::{Feed, Session, Sink, latest};
 use crate::{Error, Remote, all};
 
 /// A lease without keys can be revoked and granted again under its ID without a trace. Each poll
-/// therefore checks this many of the known leases in turn, and a takeover the second number.
+/// therefore checks this many of the known leases in turn.
 pub(crate) const RECHECKED_PER_POLL: usize = 64;
-pub(crate) const RECHECKED_AT_TAKEOVER: usize = 4096;
+
+/// The most leases that a sink gets in one call.
+pub(crate) const LEASES_PER_BATCH: usize = 4096;
 
 /// How many TTLs are requested concurrently.
 const LOOKUPS_MAX: usize = 64;

@@ -36,7 +36,7 @@ use prost::Message;
 use super::{Clock, Error, Remote};
 pub use leases::LeaseTtl;
 use leases::lease_ids;
-pub(crate) use leases::{RECHECKED_AT_TAKEOVER, RECHECKED_PER_POLL};
+pub(crate) use leases::{LEASES_PER_BATCH, RECHECKED_PER_POLL};
 use users::PendingDownload;
 pub(crate) use users::has_users;
 pub use users::{Download, Snapshot};

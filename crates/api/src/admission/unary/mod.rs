@@ -177,9 +177,9 @@ impl UnaryCall {
             audit.describe(call, request)?;
         }
         if let Some(source) = api.source_for(call)
-            && let Some(response) = Box::pin(api.proxy_unary(source, call, request)).await
+            && let Some(response) = Box::pin(api.proxy_unary(source, call, request)).await?
         {
-            return response.map(Step::Done);
+            return Ok(Step::Done(response));
         }
         api.admit_again(call).await?;
         // Locks and elections block by design, so they are not timed.

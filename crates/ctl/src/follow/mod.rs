@@ -1,5 +1,8 @@
 //! `follow`: shows a standby cluster's replication status (`cored --follow`), and promotes it.
 
+mod direct;
+mod members;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -9,9 +12,10 @@ use cored_follow::fence;
 use cored_proto::coredpb::standby_report::Comparison;
 use cored_proto::coredpb::{StandbyReport, StandbyStatusRequest, TakeOverRequest};
 use cored_proto::etcdserverpb::MemberListRequest;
-use cored_store::standby::State;
+use cored_store::standby::{State, WRITES_WINDOW_MS};
 use futures_lite::future::zip;
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
@@ -19,14 +23,20 @@ use crate::flags::Context;
 use crate::print::{Format, Outcome};
 use crate::source::Remote;
 use crate::{probe, survey};
+use direct::{DirectWrites, Window};
+use members::Members;
 
 /// The default timeout. Comparing large stores takes minutes.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// How often a takeover looks for new direct writes while it waits for the earlier ones to age.
+const DIRECT_WRITES_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Manages a live migration (`cored --follow`).
 #[derive(Subcommand, Debug)]
 pub enum Follow {
-    /// Shows the state, the replication lag and anything that would prevent a takeover.
+    /// Shows the state, the replication lag, writes that bypass the standby, and anything that would
+    /// prevent a takeover.
     ///
     /// Fails while the standby is seeding, is stalled or has diverged.
     Status,
@@ -35,25 +45,51 @@ pub enum Follow {
     /// The data of both clusters is compared first. Client writes pause for a few milliseconds. If
     /// anything fails, the source accepts writes again within ten seconds, or as soon as the standby
     /// or this command reaches it.
+    ///
+    /// If a client has written to the source directly in the last 15 seconds, the command waits until
+    /// that has not happened for as long, and fails if it happens again.
     TakeOver {
-        /// Rehearse: compare the data, and list everything that would go wrong.
+        /// Rehearse: compare the data, check every member, and list everything that would go wrong.
         #[arg(long)]
         dry_run: bool,
+        /// Take over although clients still write to the source directly. Their writes then fail.
+        #[arg(long)]
+        allow_direct_writes: bool,
     },
 }
 
 impl Follow {
     pub async fn run(self, context: Context) -> Outcome {
-        let takeover = match self {
-            Follow::Status => None,
-            Follow::TakeOver { dry_run } => Some(TakeOverRequest { dry_run }),
+        let (takeover, allows_direct) = match self {
+            Follow::Status => (None, true),
+            Follow::TakeOver { dry_run, allow_direct_writes } => {
+                (Some(TakeOverRequest { dry_run }), allow_direct_writes)
+            }
         };
         let is_change = takeover.is_some_and(|it| !it.dry_run);
-        let report = request(&context, takeover).await?;
-        if context.out.format() == Format::Json {
-            context.out.json(&to_json(&report))?;
+        // A password is typed only once.
+        let client = context.client()?;
+        let mut report = request(&context, &client, None).await?;
+        let mut found = Findings::default();
+        if report.follows && state(&report) != Some(State::Diverged) {
+            found = Findings::of(&client, &report, allows_direct).await;
+        }
+        // A dry run lists everything, whatever was found so far.
+        if takeover.is_some() && (found.rejections.is_empty() || !is_change) {
+            report = request(&context, &client, takeover).await?;
+        }
+        report.rejections.extend(found.rejections);
+        report.warnings.extend(found.warnings);
+        // A member that is down does not endanger a takeover, but an operator should know why it is.
+        if takeover.is_some() && !is_change {
+            report.rejections.extend(found.silent);
         } else {
-            show(&context, &report, is_change)?;
+            report.warnings.extend(found.silent);
+        }
+        if context.out.format() == Format::Json {
+            context.out.json(&to_json(&report, found.direct.as_ref()))?;
+        } else {
+            show(&context, &report, found.direct.as_ref(), is_change)?;
         }
         if let Some(fence) = report.fence
             && is_change
@@ -74,6 +110,84 @@ impl Follow {
         }
         Ok(())
     }
+}
+
+/// What no single member can tell.
+#[derive(Default)]
+struct Findings {
+    rejections: Vec<String>,
+    warnings: Vec<String>,
+    /// The members that have not responded.
+    silent: Vec<String>,
+    direct: Option<DirectWrites>,
+}
+
+impl Findings {
+    /// Asks all members. Unless it `allows_direct` writes, it waits until they have aged out of the
+    /// members' window, or until there is a new one, which blocks the takeover.
+    async fn of(client: &Client, report: &StandbyReport, allows_direct: bool) -> Findings {
+        let mut first: Option<DirectWrites> = None;
+        // The window does not move if the source is lost meanwhile.
+        let deadline = Instant::now() + Duration::from_millis(2 * WRITES_WINDOW_MS);
+        loop {
+            let members = Members::ask(client).await;
+            let mut found = Findings::default();
+            let direct = match &members {
+                Ok(members) => {
+                    found.rejections = members.rejections(&report.rejections);
+                    found.silent.clone_from(&members.silent);
+                    direct_writes(members).await
+                }
+                Err(error) => Err(format!("the members cannot be listed: {error}")),
+            };
+            let problem = match direct {
+                Ok(direct) if direct.count == 0 => {
+                    let seconds = direct.window_ms / 1000;
+                    if direct.window_ms < WRITES_WINDOW_MS {
+                        found.warnings.push(format!(
+                            "the members have seen only {seconds} s of the source's writes"
+                        ));
+                    }
+                    return found;
+                }
+                Ok(direct) if allows_direct => return Findings { direct: Some(direct), ..found },
+                Ok(direct)
+                    if first.as_ref().is_some_and(|first| direct.last > first.last)
+                        || Instant::now() > deadline =>
+                {
+                    found.direct = Some(direct);
+                    "clients still write to the source directly. Move them to this cluster"
+                        .to_owned()
+                }
+                Ok(direct) => {
+                    if first.is_none() {
+                        eprintln!("{direct}. Waiting to see whether their clients have moved.");
+                        first = Some(direct);
+                    }
+                    sleep(DIRECT_WRITES_INTERVAL).await;
+                    continue;
+                }
+                Err(why) => {
+                    format!("it is unknown whether clients write to the source directly: {why}")
+                }
+            };
+            if allows_direct {
+                found.warnings.push(problem);
+            } else {
+                found
+                    .rejections
+                    .push(format!("{problem}. --allow-direct-writes takes over anyway"));
+            }
+            return found;
+        }
+    }
+}
+
+async fn direct_writes(members: &Members) -> Result<DirectWrites, String> {
+    let window = Window::of(members).ok_or("no member reports on the source's revisions")?;
+    let revision = |member: &&members::Member| member.status.report.as_ref().map(|it| it.revision);
+    let member = members.reached.iter().max_by_key(revision).expect("one has reported");
+    window.direct_writes(&member.client).await.map_err(|error| format!("{}: {error}", member.name))
 }
 
 /// `None` if only the leader can respond.
@@ -98,7 +212,7 @@ async fn request_at(
     let report = match takeover {
         Some(takeover) => member.call(&takeover).await?.report,
         // Retries at a member without a leader would keep the other members from being asked.
-        None => member.read_without_retries(&StandbyStatusRequest {}).await?.report,
+        None => member.read_without_retries(&StandbyStatusRequest::default()).await?.report,
     };
     report.ok_or_else(|| crate::client::Error::NotGrpc("missing report".into()))
 }
@@ -106,9 +220,9 @@ async fn request_at(
 /// Returns a status from any member, or the report of a `takeover` from the leader.
 async fn request(
     context: &Context,
+    client: &Client,
     takeover: Option<TakeOverRequest>,
 ) -> Result<StandbyReport, Failure> {
-    let client = context.client()?;
     let mut patient = client.settings().clone();
     if !context.has_command_timeout() {
         patient.command_timeout = TAKEOVER_TIMEOUT;
@@ -139,7 +253,7 @@ async fn request(
                 urls.extend(others.filter(|other| !urls.contains(other)).collect::<Vec<_>>());
                 failures.push(format!("{url} is not the leader"));
             }
-            Err(error) => failures.push(match survey::probe(&client, &url).await {
+            Err(error) => failures.push(match survey::probe(client, &url).await {
                 Err(down)
                     if !matches!(error, crate::client::Error::Status { .. })
                         || matches!(down, Down::Rejected(..)) =>
@@ -154,7 +268,7 @@ async fn request(
 }
 
 /// The output of `-w json`. Scripts depend on it, so it does not follow the protobuf message.
-fn to_json(report: &StandbyReport) -> Value {
+fn to_json(report: &StandbyReport, direct: Option<&DirectWrites>) -> Value {
     let state = state(report).map(State::name);
     if !report.follows && report.source.is_empty() {
         return json!({ "follows": false, "state": state, "revision": report.revision });
@@ -181,10 +295,22 @@ fn to_json(report: &StandbyReport) -> Value {
     if let Some(waited_ms) = report.waited_ms {
         fields["waited_ms"] = json!(waited_ms);
     }
+    if let Some(pause_ms) = report.expected_pause_ms {
+        fields["expected_pause_ms"] = json!(pause_ms);
+    }
+    if let Some(DirectWrites { count, window_ms, prefixes, .. }) = direct {
+        fields["direct_writes"] =
+            json!({ "count": count, "window_ms": window_ms, "prefixes": prefixes });
+    }
     fields
 }
 
-fn show(context: &Context, report: &StandbyReport, is_change: bool) -> Outcome {
+fn show(
+    context: &Context,
+    report: &StandbyReport,
+    direct: Option<&DirectWrites>,
+    is_change: bool,
+) -> Outcome {
     let out = &context.out;
     let revision = report.revision;
     let source = report.source.join(",");
@@ -196,7 +322,8 @@ fn show(context: &Context, report: &StandbyReport, is_change: bool) -> Outcome {
              etcd still renews leases."
         ))?;
         return out.line(format_args!(
-            "To go back instead, stop this cluster, then: etcdctl --endpoints {source} alarm disarm"
+            "To go back instead, which discards all writes to this cluster, stop it, then: etcdctl \
+             --endpoints {source} alarm disarm"
         ));
     }
     if let Some(state) = state(report) {
@@ -217,6 +344,12 @@ fn show(context: &Context, report: &StandbyReport, is_change: bool) -> Outcome {
         let is_equal = if equal { "equal" } else { "different" };
         out.line(format_args!("hashes    {is_equal} at revision {at}, compared in {ms} ms"))?;
     }
+    if let Some(ms) = report.expected_pause_ms {
+        out.line(format_args!("pause     about {ms} ms"))?;
+    }
+    if let Some(direct) = direct {
+        out.line(format_args!("direct    {direct}"))?;
+    }
     for warning in &report.warnings {
         out.line(format_args!("warning   {warning}"))?;
     }
@@ -232,7 +365,11 @@ fn show(context: &Context, report: &StandbyReport, is_change: bool) -> Outcome {
         && !rejections.contains(reason)
     {
         out.line(format_args!("blocked   {reason}"))?;
-    } else if rejections.is_empty() && !is_change && state(report).is_none_or(State::is_healthy) {
+    } else if rejections.is_empty()
+        && direct.is_none()
+        && !is_change
+        && state(report).is_none_or(State::is_healthy)
+    {
         out.line("ready     coredctl follow take-over")?;
     }
     Ok(())
@@ -258,7 +395,7 @@ mod tests {
 
     #[test]
     fn the_json_output_is_stable() {
-        let text = |report| to_json(&report).to_string();
+        let text = |report| to_json(&report, None).to_string();
         let state = State::Serving.to_proto().into();
         let serving = StandbyReport { state, revision: 7, ..<_>::default() };
         assert_eq!(text(serving.clone()), r#"{"follows":false,"state":"serving","revision":7}"#);
