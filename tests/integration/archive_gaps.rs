@@ -41,10 +41,15 @@ fn a_source_with_another_history_is_not_archived_after_a_gap() {
 /// All keys that it has are the archive's. Only the writes after its backup are missing.
 #[test]
 #[ignore = "needs an etcd"]
-fn an_etcd_that_was_restored_with_a_higher_revision_is_not_archived() {
+fn an_etcd_that_was_restored_is_not_archived_after_a_gap() {
+    a_restored_etcd_is_not_archived(&["--bump-revision=1000000", "--mark-compacted"]);
+    a_restored_etcd_is_not_archived(&[]);
+}
+
+fn a_restored_etcd_is_not_archived(flags: &[&str]) {
     let (mut source, directory) = (etcd(), common::directory());
     let backup = source.place.directory.path().join("backup");
-    source.put("a", "1");
+    (0..20).for_each(|_| _ = source.put("a", "1"));
     crate::staging::save(source.port(), &backup).expect("saved");
     let archiver = archive(directory.path(), source.port(), "Snapshot saved");
     wait_for_revision(directory.path(), source.put("b", "lost"));
@@ -54,11 +59,13 @@ fn an_etcd_that_was_restored_with_a_higher_revision_is_not_archived() {
     fs::remove_dir_all(source.place.data()).expect("removed");
     let peer = format!("http://127.0.0.1:{}", source.place.peer);
     let mut restore = std::process::Command::new(common::etcd().with_file_name("etcdutl"));
-    restore.args(["snapshot", "restore", "--bump-revision=1000000", "--mark-compacted"]);
+    restore.args(["snapshot", "restore"]).args(flags);
     restore.arg(&backup).arg("--name=under-test").arg("--data-dir").arg(source.place.data());
     restore.arg(format!("--initial-advertise-peer-urls={peer}"));
     ctl::output(restore.arg(format!("--initial-cluster=under-test={peer}"))).expect("restored");
     source.restart();
+    (0..5).for_each(|_| _ = source.put("a", "2"));
+    compact(&source, source.put("a", "3"));
     let mut archiver = archive(directory.path(), source.port(), "log entries; was it restored?");
     assert!(!archiver.end().0.success());
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use cored_client::ClusterIdentity;
 use cored_client::revisions::{self, latest_revision};
 use cored_follow::feed::{self, Feed, Session as _, Sink as _, Work};
-use cored_follow::{Error, all};
+use cored_follow::{Error, Remote as _, all};
 use cored_proto::etcdserverpb::StatusRequest;
 use cored_store::types::Revision;
 use futures_lite::future::or;
@@ -268,14 +268,21 @@ impl Archiver<'_> {
         recorder.note_connected(feed.opened_at);
         loop {
             let work = feed.wait().await?;
+            let mut status = None;
             if let Work::Poll = work {
                 recorder.before_poll()?;
+                if self.chain.source.incarnation == 0 {
+                    status = Some(feed.source().call(&StatusRequest {}).await?);
+                }
             }
             let began = Instant::now();
             let Some(polled) = feed.perform(work, recorder).await? else { continue };
             if !std::mem::replace(&mut self.is_connected, true) {
                 let next = recorder.revision().0 + 1;
                 self.out.line_now(format_args!("Archiving from revision {next}"))?;
+            }
+            if let Some(status) = status {
+                recorder.note_raft_index(status.raft_applied_index, polled.latest);
             }
             recorder.after_poll(&polled)?;
             self.freshness.note_source(polled.latest.0, began);

@@ -26,7 +26,7 @@
 //! | 1 | a revision | one length-delimited `mvccpb.KeyValue` per change, in order; `version` 0 means a deletion |
 //! | 2 | `revision` was the source's latest at this time | none, unless a connected archiver lacks that revision: then the time since which it has been stalled, or 0, 8 bytes |
 //! | 3 | a lease, from `revision` on | its ID and its TTL in seconds, 8 bytes each; a TTL of 0 if it has ended |
-//! | 4 | the last record | |
+//! | 4 | the last record | for an etcd, its [spare entries](ChangeFile::spare_entries), 8 bytes |
 //! | 5 | the users, roles and limits that the source had during `revision` | redo records |
 //! | 6 | the first record | the SHA-256 of the previous file, or zeros at the start of a [run](super::chain) |
 //! | 7 | they have changed, during `revision` or later | the last time at which they had not, 8 bytes |
@@ -194,6 +194,9 @@ pub struct ChangeFile {
     pub last: i64,
     pub created_ms: i64,
     pub ended_ms: i64,
+    /// At least by how much an etcd's Raft index has exceeded its revision. One entry makes at most one
+    /// revision, so this never falls within one history.
+    pub spare_entries: Option<i64>,
     previous: Hash,
     hash: Hash,
 }
@@ -224,7 +227,7 @@ impl ChangeFile {
         let link = link.ok_or_else(|| corrupt_at(HEADER_BYTES))?;
         let previous = link.content.try_into().map_err(|_| corrupt_at(HEADER_BYTES))?;
         let mut last = first - 1;
-        let ended_ms = loop {
+        let end = loop {
             let at = bytes.len() - rest.len();
             let record = take_record(&mut rest).ok_or_else(|| corrupt_at(at))?;
             let is_possible = match record.kind {
@@ -236,13 +239,16 @@ impl ChangeFile {
                 Kind::Snapshot => record.reference().is_some() && record.revision <= last,
                 Kind::Latest | Kind::Users | Kind::UsersChanged => true,
                 Kind::Link => false,
-                Kind::End if rest.is_empty() => break record.time_ms,
+                Kind::End if rest.is_empty() => break record,
                 Kind::End => false,
             };
             if !is_possible || !(0..Revision::RESTORE_LIMIT.0).contains(&record.revision) {
                 return Err(corrupt_at(at));
             }
         };
+        let ended_ms = end.time_ms;
+        let spare_entries =
+            if end.content.is_empty() { None } else { Some(number(end.content, 0)) };
         Ok(ChangeFile {
             source: ClusterIdentity {
                 cluster_id: number(&bytes, 16).cast_unsigned(),
@@ -253,6 +259,7 @@ impl ChangeFile {
             last,
             created_ms: link.time_ms,
             ended_ms,
+            spare_entries,
             previous,
             hash: Sha256::digest(&bytes).into(),
             path,
@@ -332,6 +339,8 @@ pub struct Writer {
     pub last: i64,
     /// Whether it has no record but its link.
     pub is_empty: bool,
+    /// See [`ChangeFile::spare_entries`].
+    pub spare_entries: Option<i64>,
     last_time_ms: i64,
 }
 
@@ -343,7 +352,8 @@ impl Writer {
 
     pub fn after(previous: &ChangeFile) -> Writer {
         let start = Moment { revision: previous.last, time_ms: previous.ended_ms };
-        Writer::new(previous.source, previous.number + 1, start, &previous.hash)
+        let writer = Writer::new(previous.source, previous.number + 1, start, &previous.hash);
+        Writer { spare_entries: previous.spare_entries, ..writer }
     }
 
     fn new(source: ClusterIdentity, number: i64, start: Moment, previous: &Hash) -> Writer {
@@ -357,7 +367,8 @@ impl Writer {
         let crc = crc32c::crc32c(&bytes[12..]);
         bytes[8..12].copy_from_slice(&crc.to_le_bytes());
         let last = start.revision;
-        let mut writer = Writer { bytes, number, last, is_empty: true, last_time_ms: 0 };
+        let mut writer =
+            Writer { bytes, number, last, is_empty: true, spare_entries: None, last_time_ms: 0 };
         writer.append(Kind::Link, start, |out| out.extend(previous));
         writer.is_empty = true;
         writer
@@ -416,7 +427,9 @@ impl Writer {
     /// Moves the complete file out of memory, and begins the next one. It thus checks the file as a
     /// restore will.
     pub fn complete(&mut self) -> Result<ChangeFile, Failure> {
-        self.append(Kind::End, Moment { revision: self.last, time_ms: self.last_time_ms }, |_| ());
+        let end = Moment { revision: self.last, time_ms: self.last_time_ms };
+        let spare_entries = self.spare_entries.map(i64::to_le_bytes);
+        self.append(Kind::End, end, |out| out.extend(spare_entries.iter().flatten()));
         let mut file = temporary_file()?;
         let mapped = file.write_all(&self.bytes).and_then(|()| file::map(&file));
         let bytes = mapped.map_err(Failure::file(&temporary_directory()))?;

@@ -97,15 +97,14 @@ pub async fn compare_across_gap(source: &impl Remote, point: &RestorePoint) -> R
             "the source does not continue revision {at}: {why}; was it restored?"
         )))
     };
-    // A restore begins a new Raft log. One entry of etcd makes at most one revision, and cored's index
-    // includes its revision.
+    // A restore or a wipe begins a new Raft log, which is too short for the revisions since. If nothing
+    // was recorded, the log must at least have an entry for each revision of the gap.
     let status = source.call(&StatusRequest {}).await?;
-    let gap = status.header.unwrap_or_default().revision - at;
-    if gap > status.raft_index.cast_signed() {
-        return diverged(format!(
-            "it is {gap} revisions ahead, after only {} log entries",
-            status.raft_index
-        ));
+    let revision = status.header.unwrap_or_default().revision;
+    let index = status.raft_index.cast_signed();
+    let spare_entries = point.changes.last().and_then(|file| file.spare_entries).unwrap_or(-at);
+    if index.saturating_sub(revision) < spare_entries {
+        return diverged(format!("it has revision {revision} after only {index} log entries"));
     }
     // Each key that was created by then must be in the archive, and be the same unless it has changed.
     for_each_page(point, async |key, end, own| {

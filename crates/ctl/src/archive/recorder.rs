@@ -188,6 +188,11 @@ impl<'a> Recorder<'a> {
         self.heard_ms = now_ms();
     }
 
+    /// Notes that the source, an etcd, had applied the Raft entry `index` before it had `revision`.
+    pub fn note_raft_index(&mut self, index: u64, revision: Revision) {
+        self.writer.spare_entries = Some(index.cast_signed().saturating_sub(revision.0));
+    }
+
     /// What the archive restores, once this run has a snapshot.
     pub fn into_end(self) -> Option<RestorePoint> {
         self.base.map(|base| base.point)
