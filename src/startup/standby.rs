@@ -49,7 +49,9 @@ pub(super) fn begin(config: &Config) -> Result<Option<(Members, Option<u16>)>, F
         // This rejects a member that has participated before with a different data directory.
         match bootstrap::begin(&joining) {
             Err(bootstrap::Error::NoOthers | bootstrap::Error::NoResponse(_)) if is_first => break,
-            Err(bootstrap::Error::NoResponse(_)) => begin_seeding("waiting for the first member"),
+            Err(bootstrap::Error::NoResponse(_)) => {
+                begin_seeding("seeding, once another member runs")
+            }
             Err(error) => return Err(error.into()),
             // Only a cluster that began without data has the IDs that follow from the flags.
             Ok((found, _)) if found.own_id == id_by_flags => {
