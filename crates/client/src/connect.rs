@@ -161,7 +161,7 @@ impl Client {
                     Ok(status) => {
                         let cluster_id = status.header.unwrap_or_default().cluster_id;
                         self.pin.check(self.pin.get().unstated(cluster_id))?;
-                        // A standby behind a proxy passes on responses with its source's cluster ID.
+                        // A standby of 0.7 passes on responses with its source's cluster ID.
                         status.cored_version.is_empty()
                     }
                     // This user may not ask, so the first response has to tell.

@@ -218,25 +218,17 @@ impl Client {
 
     /// Opens a watch stream with one watcher.
     pub async fn watch(&self, create: WatchCreateRequest) -> Result<Stream, Error> {
-        let mut stream = self.open(WatchRequest::PATH).await?;
-        stream.send(
-            &WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) },
-            false,
-        );
-        Ok(stream)
+        let stream = self.open(WatchRequest::PATH).await?;
+        Ok(with_watcher(stream, create))
     }
 
     /// Like [`Client::watch`], but a standby serves it from its own copy. Needs the root role there.
     pub async fn watch_copy(&self, create: WatchCreateRequest) -> Result<Stream, Error> {
         let Login { connection, token } = self.connect_first().await?;
         let metadata = token.as_deref().map(|token| ("token", token)).into_iter();
-        let mut stream =
+        let stream =
             connection.start_with(WatchRequest::PATH, metadata.chain([ASKS_STANDBY])).await?;
-        stream.send(
-            &WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) },
-            false,
-        );
-        Ok(stream)
+        Ok(with_watcher(stream, create))
     }
 
     /// Like [`Client::open`], but sends `metadata` instead of the auth token.
@@ -398,6 +390,12 @@ pub fn requires_tls(endpoint: &str) -> bool {
 /// Creates a runtime on which a thread can use a [`Client`].
 pub fn runtime() -> io::Result<LocalRuntime> {
     Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
+}
+
+/// Creates a watcher on a watch stream.
+fn with_watcher(mut stream: Stream, create: WatchCreateRequest) -> Stream {
+    stream.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }, false);
+    stream
 }
 
 async fn unary<C: Call>(
