@@ -164,9 +164,15 @@ fn a_member_needs_a_source_until_its_cluster_has_taken_over() {
     let member = (cluster.leader(&[0, 1, 2]) + 1) % 3;
 
     restart_following(&mut cluster, member, "http://127.0.0.1:1");
-    wait_until("the rehearsal names the member that cannot reach the source", || {
-        dry_run().is_err_and(|it| it.contains("blocked   member ") && it.contains("127.0.0.1:1 "))
-    });
+    // The first endpoint is asked before the others, and that must not hide its problem.
+    for first in 0..3 {
+        let mut ports = ports.clone();
+        ports.rotate_left(first);
+        wait_until("the rehearsal names the member that cannot reach the source", || {
+            ctl::run(&ports, &["follow", "take-over", "--dry-run"])
+                .is_err_and(|it| it.contains("blocked   member ") && it.contains("127.0.0.1:1 "))
+        });
+    }
     restart_following(&mut cluster, member, "");
     let (status, log) = cluster.members[member].process.end();
     assert!(status.code() == Some(1) && log.contains("Start this member with --follow"), "{log}");

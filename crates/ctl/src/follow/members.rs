@@ -60,6 +60,12 @@ impl Members {
         Ok(members)
     }
 
+    /// What the leader says would block a takeover. It is empty if no leader has responded.
+    pub(super) fn leader_rejections(&self) -> &[String] {
+        let mut reports = self.reached.iter().filter_map(|member| member.status.report.as_ref());
+        reports.find(|report| report.leads).map_or(&[], |report| &report.rejections)
+    }
+
     /// What the members say would block a takeover, except for the `known` reasons.
     pub(super) fn rejections(&self, known: &[String]) -> Vec<String> {
         let mut lines = Vec::new();

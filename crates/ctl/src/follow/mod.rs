@@ -72,7 +72,8 @@ impl Follow {
         let mut report = request(&context, &client, None).await?;
         let mut found = Findings::default();
         if report.follows && state(&report) != Some(State::Diverged) {
-            found = Findings::of(&client, &report, allows_direct).await;
+            let shown = if takeover.is_none() { Some(&report) } else { None };
+            found = Findings::of(&client, shown, allows_direct).await;
         }
         // A dry run lists everything, whatever was found so far.
         if takeover.is_some() && (found.rejections.is_empty() || !is_change) {
@@ -125,7 +126,10 @@ struct Findings {
 impl Findings {
     /// Asks all members. Unless it `allows_direct` writes, it waits until they have aged out of the
     /// members' window, or until there is a new one, which blocks the takeover.
-    async fn of(client: &Client, report: &StandbyReport, allows_direct: bool) -> Findings {
+    ///
+    /// It leaves out the reasons that are `shown` in a member's report anyway. A takeover passes `None`:
+    /// its report comes from the leader, which checks its own reasons again, but no other member's.
+    async fn of(client: &Client, shown: Option<&StandbyReport>, allows_direct: bool) -> Findings {
         let mut first: Option<DirectWrites> = None;
         // The window does not move if the source is lost meanwhile.
         let deadline = Instant::now() + Duration::from_millis(2 * WRITES_WINDOW_MS);
@@ -134,7 +138,8 @@ impl Findings {
             let mut found = Findings::default();
             let direct = match &members {
                 Ok(members) => {
-                    found.rejections = members.rejections(&report.rejections);
+                    let known = shown.map_or(members.leader_rejections(), |it| &it.rejections);
+                    found.rejections = members.rejections(known);
                     found.silent.clone_from(&members.silent);
                     direct_writes(members).await
                 }
