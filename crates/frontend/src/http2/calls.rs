@@ -43,7 +43,10 @@ pub(super) fn start<C: Service>(
     let mut call = Call::new(method, Rc::clone(&headers.caller));
     let early = match method.kind() {
         Kind::ServerStream => exchange.take_arrived().map(first_frame),
-        _ => exchange.take_whole(),
+        // A client may send thousands of requests before it reads a response. The handler then stops
+        // in the middle of the first chunk, so the window must not depend on it asking for the second.
+        Kind::BidiStream => exchange.take_and_widen(),
+        Kind::Unary | Kind::ClientStream => exchange.take_whole(),
     };
     let early = early.unwrap_or_default();
     let client =

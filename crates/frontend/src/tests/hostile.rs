@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cored_api::shares::Pools;
 use cored_net::testing::connect_from;
-use cored_net::testing::wait::wait_until;
+use cored_net::testing::wait::{Deadline, wait_until};
 use http::Request;
 
 use super::test_server::{TestServer, call, client, request, respond};
@@ -220,6 +220,24 @@ fn requests_beyond_the_share_wait_and_none_is_rejected() {
         }
         for response in responses {
             assert_eq!(response.await.expect("no panic").expect("a response").end().0, "0");
+        }
+    });
+}
+
+#[test]
+fn a_stream_gets_its_full_window_while_its_client_reads_no_response() {
+    let limits = FrontLimits { first_window_bytes: 16 << 10, ..FrontLimits::default() };
+    let server = TestServer::with(limits);
+    client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let head = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
+        let (_response, mut sender) = client.send_request(head, false).expect("open");
+        // The handler asks for no second chunk, just as if it were still busy with the first.
+        sender.reserve_capacity(200_000);
+        let deadline = Deadline::start();
+        while sender.capacity() < 200_000 {
+            deadline.check("the window is widened");
+            tokio::task::yield_now().await;
         }
     });
 }

@@ -382,6 +382,17 @@ impl<D: Buf> Connection<D> {
         Poll::Ready(Ok(Some(data.into_boxed_slice().into())))
     }
 
+    /// Widens a narrow stream without waiting for its reader to ask for more. The caller has just
+    /// taken the buffered data, which the connection's window has not counted.
+    pub fn widen(&mut self, id: u32) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        assert!(stream.body.is_empty(), "stream {id} is widened with buffered data");
+        if stream.credit.window() < self.limits.stream_bytes_max && !stream.is_received {
+            let more = stream.credit.widen(self.limits.stream_bytes_max);
+            frame::put_number(&mut self.out, frame::WINDOW_UPDATE, id, more);
+        }
+    }
+
     /// Discards the stream's buffered and future data.
     pub fn ignore(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
