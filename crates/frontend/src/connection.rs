@@ -26,14 +26,14 @@ use super::listen::Connection;
 use super::listener::Protocols;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Owner, Socket, SocketParts};
-use super::{ConnectionInfo, Front, Service, http2, route, websocket};
+use super::{ConnectionInfo, Front, http2, route, websocket};
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kernel does not report that a send queue has drained, so a long one is measured this often.
 const SEND_QUEUE_INTERVAL: Duration = Duration::from_millis(500);
 
-impl<C> Owner for Front<C> {
+impl Owner for Front {
     fn buffers(&self) -> &Buffers {
         &self.buffers
     }
@@ -48,11 +48,7 @@ impl<C> Owner for Front<C> {
     }
 }
 
-pub(super) async fn serve<C: Service>(
-    front: Rc<Front<C>>,
-    connection: Connection,
-    memory: Account,
-) {
+pub(super) async fn serve(front: Rc<Front>, connection: Connection, memory: Account) {
     let Connection { socket, http2: resumed, offer, admission } = connection;
     let SocketParts { stream, session, .. } = &socket;
     let mut ticket = front.stop.join();
@@ -109,10 +105,10 @@ struct SendQueue {
 
 impl SendQueue {
     #[cold]
-    fn measure<C>(
+    fn measure(
         &mut self,
-        front: &Front<C>,
-        socket: &Socket<Front<C>>,
+        front: &Front,
+        socket: &Socket<Front>,
         footprint: &Footprint,
         cx: &mut Context<'_>,
     ) {
@@ -134,10 +130,10 @@ struct Destination {
 }
 
 /// Serves a connection until it is closed, or must move to another core.
-async fn serve_socket<C: Service>(
-    front: &Rc<Front<C>>,
+async fn serve_socket(
+    front: &Rc<Front>,
     origin: &Rc<ConnectionInfo>,
-    socket: &Socket<Front<C>>,
+    socket: &Socket<Front>,
     resumed: Option<Box<MovedConnection>>,
     ticket: &mut Ticket,
 ) -> Option<Destination> {
@@ -180,10 +176,10 @@ async fn serve_socket<C: Service>(
 }
 
 /// Passes a connection to another core.
-fn hand_over<C>(
-    front: &Front<C>,
+fn hand_over(
+    front: &Front,
     core: usize,
-    socket: Socket<Front<C>>,
+    socket: Socket<Front>,
     admission: Admission,
     offer: Protocols,
     http2: Option<Box<MovedConnection>>,
@@ -198,10 +194,10 @@ fn hand_over<C>(
     }
 }
 
-async fn serve_http1<C: Service>(
-    front: &Rc<Front<C>>,
+async fn serve_http1(
+    front: &Rc<Front>,
     origin: &Rc<ConnectionInfo>,
-    socket: &Socket<Front<C>>,
+    socket: &Socket<Front>,
     ticket: &mut Ticket,
 ) -> Result<(), CloseReason> {
     let service = service_fn(|request| {
@@ -223,7 +219,7 @@ async fn detect_stall<T>(memory: &Account) -> Result<T, CloseReason> {
     Err(CloseReason::Stalled)
 }
 
-fn http1_settings<C>(front: &Front<C>) -> http1::Builder {
+fn http1_settings(front: &Front) -> http1::Builder {
     let mut settings = http1::Builder::new();
     settings
         .timer(front.clock.clone())
@@ -252,9 +248,9 @@ async fn speaks_http2<O: Owner>(
 }
 
 /// Polls hyper until the connection closes, flushing its output after each poll.
-async fn drive<S, C>(
-    mut connection: Pin<&mut http1::Connection<Socket<Front<C>>, S>>,
-    socket: &Socket<Front<C>>,
+async fn drive<S>(
+    mut connection: Pin<&mut http1::Connection<Socket<Front>, S>>,
+    socket: &Socket<Front>,
     ticket: &mut Ticket,
     footprint: &Footprint,
 ) -> Result<(), CloseReason>

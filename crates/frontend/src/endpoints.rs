@@ -1,5 +1,5 @@
 //! The HTTP endpoints for health, metrics and version. This file handles paths, methods and
-//! headers; the content comes from [`Config`](super::Config) and [`Service::page`]. `/` is a static
+//! headers; the content comes from [`Config`](super::Config) and [`cored_api::Api::page`]. `/` is a static
 //! web page that uses the other endpoints and the JSON gateway.
 
 use std::borrow::Cow;
@@ -21,7 +21,7 @@ use sha2::{Digest, Sha256};
 
 use super::body::Body;
 use super::receiving::{IncomingBody, discard};
-use super::{ConnectionInfo, Front, Service, grpc, gzip};
+use super::{ConnectionInfo, Front, grpc, gzip};
 
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 const HTML: &str = "text/html; charset=utf-8";
@@ -63,8 +63,8 @@ pub(super) fn not_found() -> Response<Body> {
     text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-pub(super) async fn respond<C: Service, B: IncomingBody>(
-    front: &Front<C>,
+pub(super) async fn respond<B: IncomingBody>(
+    front: &Front,
     origin: &ConnectionInfo,
     path: &str,
     mut request: Request<B>,
@@ -89,7 +89,7 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
         _ => {
             let query = request.uri().query().unwrap_or_default();
             let caller = grpc::caller(request.headers(), origin);
-            Rc::clone(&front.calls).page(path.to_owned(), query.to_owned(), caller).await
+            Rc::clone(&front.api).page(path.to_owned(), query.to_owned(), caller).await
         }
     };
     match page {

@@ -22,7 +22,7 @@ use http_body::Body as HttpBody;
 pub use super::chunk::Chunk;
 use super::frames::FRAME_HEAD_BYTES;
 use super::receiving::RequestBuffer;
-use super::{ConnectionInfo, Front, Service, gzip, receiving};
+use super::{ConnectionInfo, Front, gzip, receiving};
 
 const GRPC: &str = "application/grpc";
 
@@ -73,8 +73,8 @@ pub(super) struct CallHeaders {
 }
 
 /// Parses a call's request headers. On failure, returns the complete error response.
-pub(super) fn parse_headers<C: Service>(
-    front: &Front<C>,
+pub(super) fn parse_headers(
+    front: &Front,
     origin: &ConnectionInfo,
     head: &Head,
 ) -> Result<CallHeaders, Head> {
@@ -118,8 +118,8 @@ pub(super) fn parse_headers<C: Service>(
 }
 
 /// The cluster that a request expects and the one that this member states, if the request asks.
-pub(super) fn identities<C: Service>(
-    front: &Front<C>,
+pub(super) fn identities(
+    front: &Front,
     request: &Head,
 ) -> Option<(ClusterIdentity, ClusterIdentity)> {
     /// A malformed value names no cluster.
@@ -127,7 +127,7 @@ pub(super) fn identities<C: Service>(
         ClusterIdentity { cluster_id: u64::MAX, incarnation: u64::MAX };
     let expected = ClusterIdentity::from_metadata(request.get(CLUSTER_METADATA)?);
     let expected = expected.unwrap_or(NO_CLUSTER);
-    Some((expected, front.calls.stated_identity()))
+    Some((expected, front.api.stated_identity()))
 }
 
 /// Returns a header's value, truncated to `TEXT_BYTES_MAX`. Error responses echo the value, so with

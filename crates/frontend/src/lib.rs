@@ -1,6 +1,6 @@
 //! The network side of the client API. Accepts connections, serves HTTP/2 and HTTP/1.1 on one port,
 //! handles gRPC framing and JSON translation, and serves the HTTP endpoints. It passes encoded
-//! protobuf messages to an implementation of [`Service`] and, except for `raw`, knows nothing about
+//! protobuf messages to a core's [`Api`] and, except for `raw`, knows nothing about
 //! services, keys or revisions.
 //!
 //! **Invariants.** Everything that a client controls (sizes, counts, rates, silence) has a bound,
@@ -65,22 +65,19 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 pub use cored_api::http::endpoints::Page;
 use cored_api::methods::properties;
 use cored_api::shares::memory::{Account, Memory};
 use cored_api::shares::{Pools, Share, Shares};
-use cored_api::status::{Code, Status};
-use cored_api::stream::Responses;
-use cored_api::{Api, Call, Caller, Progress};
+use cored_api::status::Code;
 use cored_metrics::{Calls, CoreMetrics};
 use cored_net::runtime;
 use cored_proto::Method;
-use cored_proto::call::ClusterIdentity;
 
 pub use access::Access;
 pub use eviction::{Cause, ClientMemory, Relief};
@@ -88,6 +85,13 @@ pub use footprint::{CONNECTION_BYTES, STREAM_BYTES};
 pub use listen::{Acceptor, Connection, Incoming};
 pub use listener::{Listener, Protocols, Security};
 pub use startup::StartupServer;
+
+// The unit tests put an echo service behind the frontend, because an `Api` needs a running engine. A
+// type parameter would do the same, but the whole frontend would then be compiled in its caller.
+#[cfg(not(test))]
+use cored_api::Api;
+#[cfg(test)]
+use tests::test_server::Echo as Api;
 
 /// Limits on connections, requests and responses.
 #[derive(Clone, Debug)]
@@ -178,70 +182,9 @@ pub struct Config {
     pub meters: Rc<Meters>,
 }
 
-/// The service behind the frontend: a core's [`Api`], or a stub in tests.
-pub trait Service: 'static {
-    /// Starts a unary call; see [`Api::unary`].
-    fn unary(
-        self: Rc<Self>,
-        call: Call,
-        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
-    ) -> impl Future<Output = Result<Progress, Status>>;
-
-    fn stream(
-        self: Rc<Self>,
-        call: Call,
-        receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status> + 'static,
-        responses: Responses,
-    ) -> impl Future<Output = ()> + 'static;
-
-    /// Serves the HTTP endpoint at `path`. Returns `None` if there is none.
-    fn page(
-        self: Rc<Self>,
-        path: String,
-        query: String,
-        caller: Caller,
-    ) -> impl Future<Output = Option<Page>> + 'static;
-
-    /// See [`Api::stated_identity`].
-    fn stated_identity(&self) -> ClusterIdentity;
-}
-
-impl Service for Api {
-    fn stated_identity(&self) -> ClusterIdentity {
-        Api::stated_identity(self)
-    }
-
-    #[inline]
-    fn unary(
-        self: Rc<Self>,
-        call: Call,
-        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
-    ) -> impl Future<Output = Result<Progress, Status>> {
-        Api::unary(self, call, receive)
-    }
-
-    fn stream(
-        self: Rc<Self>,
-        call: Call,
-        receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status> + 'static,
-        responses: Responses,
-    ) -> impl Future<Output = ()> + 'static {
-        Api::stream(self, call, receive, responses)
-    }
-
-    fn page(
-        self: Rc<Self>,
-        path: String,
-        query: String,
-        caller: Caller,
-    ) -> impl Future<Output = Option<Page>> + 'static {
-        Api::page(self, path, query, caller)
-    }
-}
-
-struct Front<C> {
+struct Front {
     config: Config,
-    calls: Rc<C>,
+    api: Rc<Api>,
     /// By gRPC path.
     methods: HashMap<&'static str, Method>,
     clock: clock::Clock,
@@ -279,7 +222,16 @@ struct ConnectionInfo {
 /// Serves `incoming` on the current executor until the [`Acceptor`] stops. Then sends GOAWAY to all
 /// clients, waits up to [`FrontLimits::grace`] for in-flight calls, and closes the remaining
 /// connections.
-pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>) {
+pub fn serve(
+    config: Config,
+    incoming: Incoming,
+    api: Rc<Api>,
+) -> Pin<Box<dyn Future<Output = ()>>> {
+    // An `async fn` is compiled in the crate that polls it. The box keeps the frontend in this one.
+    Box::pin(run(config, incoming, api))
+}
+
+async fn run(config: Config, incoming: Incoming, api: Rc<Api>) {
     let grace = config.limits.grace;
     let shares = Shares::new(Arc::clone(&incoming.shares));
     let memory = Memory::new(Rc::clone(&shares), config.limits.stall_timeout);
@@ -287,7 +239,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     let registry = Rc::new(eviction::Registry::new(incoming.client_memory()));
     let front = Rc::new(Front {
         config,
-        calls,
+        api,
         methods: Method::ALL.iter().map(|method| (method.path(), *method)).collect(),
         clock: clock::Clock::default(),
         buffers: Rc::default(),
@@ -314,7 +266,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     front.stop.advance(shutdown::Stage::Draining);
     let mut grace_timer = front.clock.sleep(grace);
     poll_fn(|cx| match front.stop.poll_empty(cx) {
-        std::task::Poll::Pending => std::pin::Pin::new(&mut grace_timer).poll(cx),
+        std::task::Poll::Pending => Pin::new(&mut grace_timer).poll(cx),
         done => done,
     })
     .await;
@@ -323,7 +275,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
 }
 
 /// Serves the requests that wait for memory, forever.
-async fn serve_memory<C>(front: Rc<Front<C>>) {
+async fn serve_memory(front: Rc<Front>) {
     let mut alarm = clock::Alarm::default();
     poll_fn(|cx| {
         if let Some(due) = front.memory.serve(cx.waker()) {

@@ -45,7 +45,7 @@ use super::body::Body;
 use super::chunked::{ChunkedBody, Format};
 use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
 use super::ttl::{is_lease_of, new_lease_id};
-use super::{CallMeter, ConnectionInfo, Front, Service, gateway, grpc, json, spawn};
+use super::{CallMeter, ConnectionInfo, Front, gateway, grpc, json, spawn};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.
 pub(super) const PATH: &str = "/v3/kv/raw/";
@@ -58,8 +58,8 @@ const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found
 const PRECONDITION_FAILED: Status =
     Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
 
-pub(super) async fn respond<C: Service, B: IncomingBody>(
-    front: &Rc<Front<C>>,
+pub(super) async fn respond<B: IncomingBody>(
+    front: &Rc<Front>,
     origin: &Rc<ConnectionInfo>,
     key: Bytes,
     parts: Parts,
@@ -104,8 +104,8 @@ fn not_allowed() -> Response<Body> {
     response
 }
 
-async fn read<C: Service>(
-    front: &Front<C>,
+async fn read(
+    front: &Front,
     origin: &ConnectionInfo,
     key: Bytes,
     parts: &Parts,
@@ -213,22 +213,22 @@ type Written = Result<Response<Body>, Status>;
 
 /// A write that continues if its client leaves after sending the value. Stopping between two of its
 /// steps would leak a lease.
-struct PendingWrite<C> {
-    front: Rc<Front<C>>,
+struct PendingWrite {
+    front: Rc<Front>,
     origin: Rc<ConnectionInfo>,
     /// `None` once it has completed.
     work: Option<BoxFuture<'static, Written>>,
     is_received: Rc<Cell<bool>>,
 }
 
-impl<C: Service> PendingWrite<C> {
+impl PendingWrite {
     fn start(
-        front: &Rc<Front<C>>,
+        front: &Rc<Front>,
         origin: &Rc<ConnectionInfo>,
         key: Bytes,
         parts: Parts,
         mut body: impl IncomingBody,
-    ) -> PendingWrite<C> {
+    ) -> PendingWrite {
         let is_received = Rc::new(Cell::new(false));
         let work = {
             let front = Rc::clone(front);
@@ -253,7 +253,7 @@ impl<C: Service> PendingWrite<C> {
     }
 }
 
-impl<C> Drop for PendingWrite<C> {
+impl Drop for PendingWrite {
     fn drop(&mut self) {
         let Some(work) = self.work.take() else { return };
         let counted = Rc::clone(&self.front.abandoned_writes);
@@ -266,8 +266,8 @@ impl<C> Drop for PendingWrite<C> {
     }
 }
 
-async fn write<C: Service, B: IncomingBody>(
-    front: &Front<C>,
+async fn write<B: IncomingBody>(
+    front: &Front,
     origin: &ConnectionInfo,
     key: Bytes,
     parts: &Parts,
@@ -446,8 +446,8 @@ async fn whole(
 }
 
 /// Calls a method with the request that `receive` builds, which may have the given size.
-async fn invoke<C: Service>(
-    front: &Front<C>,
+async fn invoke(
+    front: &Front,
     origin: &ConnectionInfo,
     parts: &Parts,
     method: Method,
@@ -462,7 +462,7 @@ async fn invoke<C: Service>(
     let caller = grpc::caller(&parts.headers, origin);
     let mut unary = Call::new(method, caller);
     unary.is_raw = true;
-    let progress = Rc::clone(&front.calls).unary(unary, receive);
+    let progress = Rc::clone(&front.api).unary(unary, receive);
     let response = async { progress.await?.response().await }.await;
     match response {
         Ok(response) => Ok((call, response)),
@@ -474,8 +474,8 @@ async fn invoke<C: Service>(
 }
 
 /// Like [`invoke`], for a response without values.
-async fn invoke_small<C: Service>(
-    front: &Front<C>,
+async fn invoke_small(
+    front: &Front,
     origin: &ConnectionInfo,
     parts: &Parts,
     method: Method,
@@ -495,8 +495,8 @@ async fn invoke_small<C: Service>(
 }
 
 /// Calls a lease method. The future is boxed, so that it does not enlarge that of every request.
-async fn ask<C: Service, R: Rpc>(
-    front: &Front<C>,
+async fn ask<R: Rpc>(
+    front: &Front,
     origin: &ConnectionInfo,
     parts: &Parts,
     method: Method,

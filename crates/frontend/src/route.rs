@@ -14,7 +14,7 @@ use super::access::Sender;
 use super::body::{Body, with_reservation};
 use super::listener::Protocols;
 use super::receiving::IncomingBody;
-use super::{ConnectionInfo, Front, Service, endpoints, gateway, grpc, raw, websocket};
+use super::{ConnectionInfo, Front, endpoints, gateway, grpc, raw, websocket};
 
 /// Longer paths get a 404 instead of a redirect. A redirect echoes the path, so with HPACK a tiny
 /// request could otherwise cause a large response.
@@ -26,8 +26,8 @@ const CROSS_SITE: Status = Status::fixed(
 );
 
 /// Serves any non-gRPC request, over HTTP/1.1 or HTTP/2.
-pub(super) async fn serve<C: Service, B: IncomingBody>(
-    front: &Rc<Front<C>>,
+pub(super) async fn serve<B: IncomingBody>(
+    front: &Rc<Front>,
     origin: &Rc<ConnectionInfo>,
     request: Request<B>,
 ) -> Response<Body> {
@@ -35,8 +35,8 @@ pub(super) async fn serve<C: Service, B: IncomingBody>(
     with_reservation(response, &origin.memory).await
 }
 
-async fn respond<C: Service, B: IncomingBody>(
-    front: &Rc<Front<C>>,
+async fn respond<B: IncomingBody>(
+    front: &Rc<Front>,
     origin: &Rc<ConnectionInfo>,
     request: Request<B>,
 ) -> Response<Body> {

@@ -66,7 +66,7 @@ impl Line {
 }
 
 impl Lines {
-    pub(super) fn new<C>(schema: JsonSchema, memory: Account, front: &Front<C>) -> Lines {
+    pub(super) fn new(schema: JsonSchema, memory: Account, front: &Front) -> Lines {
         Lines {
             schema,
             line: None,

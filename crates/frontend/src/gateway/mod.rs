@@ -27,7 +27,7 @@ use super::json::split::{self, Splitter};
 use super::json::{ChunkedJson, JsonSchema, encoding_status, error_object, read, write};
 use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
 use super::relay::Relay;
-use super::{CallMeter, ConnectionInfo, Front, Service, deadline, grpc};
+use super::{CallMeter, ConnectionInfo, Front, deadline, grpc};
 use lines::{Lines, error_line};
 
 /// A request's JSON may be this many times the maximum message size. base64 adds a third; escapes
@@ -39,8 +39,8 @@ const JSON_PER_MESSAGE: usize = 2;
 const DISCARDED_AFTER_BYTES: usize = 64 << 10;
 
 /// Serves a request for `/v3/<path>`.
-pub(super) async fn respond<C: Service, B: IncomingBody>(
-    front: &Rc<Front<C>>,
+pub(super) async fn respond<B: IncomingBody>(
+    front: &Rc<Front>,
     origin: &ConnectionInfo,
     path: &str,
     parts: Parts,
@@ -75,8 +75,8 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
 /// The status for an unknown path.
 pub(super) const NOT_FOUND: Status = Status::fixed(Code::NotFound, "Not Found");
 
-async fn unary<C: Service, B: IncomingBody>(
-    front: &Rc<Front<C>>,
+async fn unary<B: IncomingBody>(
+    front: &Rc<Front>,
     mut call: CallMeter,
     caller: Caller,
     mut values: ValueReader<B>,
@@ -91,7 +91,7 @@ async fn unary<C: Service, B: IncomingBody>(
             call.message_received();
             Ok(message)
         };
-        let progress = Rc::clone(&front.calls).unary(Call::new(call.method, caller), receive).await;
+        let progress = Rc::clone(&front.api).unary(Call::new(call.method, caller), receive).await;
         if progress.is_err() && values.is_unread {
             values.skip_rest().await;
         }
@@ -142,8 +142,8 @@ fn to_json(response: &[u8], forms: JsonSchema) -> Result<BytesMut, Status> {
     Ok(json)
 }
 
-async fn streaming<C: Service, B: IncomingBody>(
-    front: &Rc<Front<C>>,
+async fn streaming<B: IncomingBody>(
+    front: &Rc<Front>,
     call: CallMeter,
     caller: Caller,
     mut values: ValueReader<B>,
@@ -168,8 +168,7 @@ async fn streaming<C: Service, B: IncomingBody>(
             ..status
         })
     };
-    let handler =
-        Rc::clone(&front.calls).stream(Call::new(call.method, caller), receive, responses);
+    let handler = Rc::clone(&front.api).stream(Call::new(call.method, caller), receive, responses);
     let lines = Box::new(Lines::new(forms, memory, front));
     replies.set_window(lines::WINDOW_BYTES);
     let mut relay = Relay::new(call, Box::pin(handler), replies, lines, &front.stop, due);

@@ -18,15 +18,15 @@ use super::unary::GrpcCall;
 use crate::frames::FRAME_HEAD_BYTES;
 use crate::grpc::{CallHeaders, Messages, check_size, rejected};
 use crate::relay::{Frames, Relay};
-use crate::{CallMeter, ConnectionInfo, Front, Service, deadline, spawn};
+use crate::{CallMeter, ConnectionInfo, Front, deadline, spawn};
 
 /// A larger request is decoded in a task, so that its owner can run out of credit before that.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// Starts a call. Returns the bytes of its request that it has decoded so far.
 #[inline]
-pub(super) fn start<C: Service>(
-    front: &Rc<Front<C>>,
+pub(super) fn start(
+    front: &Rc<Front>,
     headers: Rc<CallHeaders>,
     timeout: Option<&[u8]>,
     arrived: Instant,
@@ -64,12 +64,7 @@ pub(super) fn start<C: Service>(
 
 /// Starts a unary call whose only frame has arrived.
 #[inline]
-fn call_with_message<C: Service>(
-    front: &Rc<Front<C>>,
-    call: Call,
-    client: GrpcCall,
-    mut message: Bytes,
-) -> usize {
+fn call_with_message(front: &Rc<Front>, call: Call, client: GrpcCall, mut message: Bytes) -> usize {
     message.advance(FRAME_HEAD_BYTES);
     let method = call.method;
     let len_bytes = message.len();
@@ -92,7 +87,7 @@ fn call_with_message<C: Service>(
         meters.of(method).received.add(1);
         Ok(message)
     };
-    let start = || Rc::clone(&front.calls).unary(call, receive);
+    let start = || Rc::clone(&front.api).unary(call, receive);
     if properties(method).is_kv() && len_bytes <= INLINE_BYTES_MAX {
         client.run(start);
         return len_bytes;
@@ -102,7 +97,7 @@ fn call_with_message<C: Service>(
 }
 
 /// Starts a call that reads its request body, beginning with `early`.
-fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall, early: Bytes) {
+fn call_with_body(front: &Rc<Front>, call: Call, client: GrpcCall, early: Bytes) {
     let method = call.method;
     let memory = call.memory.clone();
     let mut messages = Messages::new(client.exchange.body(), memory.partial_request());
@@ -112,7 +107,7 @@ fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall
     }
     messages.is_gzip = client.headers.is_gzip;
     if method.kind() == Kind::Unary {
-        let calls = Rc::clone(&front.calls);
+        let api = Rc::clone(&front.api);
         let meters = Rc::clone(&front.config.meters);
         let receive = async move |len_max| {
             let mut messages = messages;
@@ -121,7 +116,7 @@ fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall
             meters.of(method).received.add(1);
             Ok(message)
         };
-        return client.spawn(Box::pin(calls.unary(call, receive)));
+        return client.spawn(Box::pin(api.unary(call, receive)));
     }
     let GrpcCall { meter, headers, due, exchange } = client;
     exchange.reply(&headers.opening, None, End::Open);
@@ -131,8 +126,8 @@ fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall
 }
 
 /// Continues a streaming call that was suspended, on this core or another.
-pub(super) fn resume<C: Service>(
-    front: &Rc<Front<C>>,
+pub(super) fn resume(
+    front: &Rc<Front>,
     origin: &ConnectionInfo,
     suspended: SuspendedCall,
     exchange: Exchange,
@@ -164,7 +159,7 @@ struct StreamingCall {
 
 impl StreamingCall {
     /// Starts its task, which first sends the responses in `unsent`.
-    fn spawn<C: Service>(self, front: &Rc<Front<C>>, handover: Handover, unsent: Vec<MessageRun>) {
+    fn spawn(self, front: &Rc<Front>, handover: Handover, unsent: Vec<MessageRun>) {
         let StreamingCall { call, options, meter, exchange, mut messages } = self;
         let memory = call.memory.clone();
         let handover = Rc::new(handover);
@@ -187,7 +182,7 @@ impl StreamingCall {
             }
             message
         };
-        let handler = Box::pin(Rc::clone(&front.calls).stream(call, receive, responses));
+        let handler = Box::pin(Rc::clone(&front.api).stream(call, receive, responses));
         let timer = options.due.map(|due| front.clock.sleep_until(due));
         let relay = Relay::new(meter, handler, output, Box::new(Frames), &front.stop, timer);
         spawn(&memory, exchange.relay(relay, options, handover));

@@ -27,7 +27,7 @@ use super::listener::Protocols;
 use super::placement::PERIOD;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Socket};
-use super::{CallMeter, ConnectionInfo, Front, FrontLimits, Service, route, share, spawn};
+use super::{CallMeter, ConnectionInfo, Front, FrontLimits, route, share, spawn};
 use exchange::Exchange;
 use moving::StreamingCalls;
 use unary::ParkedCalls;
@@ -93,8 +93,8 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    fn new<C>(
-        front: &Front<C>,
+    fn new(
+        front: &Front,
         origin: &ConnectionInfo,
         resumed: Option<Box<MovedConnection>>,
     ) -> Rc<Wire> {
@@ -166,10 +166,10 @@ pub(super) enum Outcome {
     Moves(usize, Box<MovedConnection>),
 }
 
-pub(super) async fn serve<C: Service>(
-    front: &Rc<Front<C>>,
+pub(super) async fn serve(
+    front: &Rc<Front>,
     origin: &Rc<ConnectionInfo>,
-    socket: &Socket<Front<C>>,
+    socket: &Socket<Front>,
     resumed: Option<Box<MovedConnection>>,
     ticket: &mut Ticket,
 ) -> Result<Outcome, CloseReason> {
@@ -199,10 +199,10 @@ pub(super) async fn serve<C: Service>(
     poll_fn(|cx| driver.poll(cx, ticket)).await
 }
 
-struct Driver<'a, C> {
-    front: &'a Rc<Front<C>>,
+struct Driver<'a> {
+    front: &'a Rc<Front>,
     origin: &'a Rc<ConnectionInfo>,
-    socket: &'a Socket<Front<C>>,
+    socket: &'a Socket<Front>,
     wire: &'a Rc<Wire>,
     /// The requests of the last read that have not been started, and when that was. The next read
     /// waits for them.
@@ -234,7 +234,7 @@ struct Driver<'a, C> {
 }
 
 /// Aborts the connection's calls, whose tasks would otherwise wait forever.
-impl<C> Drop for Driver<'_, C> {
+impl Drop for Driver<'_> {
     fn drop(&mut self) {
         self.wire.parked.clear();
         for call in self.wire.streaming.suspended.take() {
@@ -254,7 +254,7 @@ enum ReadOutcome {
     End,
 }
 
-impl<C: Service> Driver<'_, C> {
+impl Driver<'_> {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -579,8 +579,8 @@ impl Keepalive {
 }
 
 /// Returns the parsed headers of a valid gRPC call. Starts serving any other HTTP/2 request.
-fn route_request<C: Service>(
-    front: &Rc<Front<C>>,
+fn route_request(
+    front: &Rc<Front>,
     origin: &Rc<ConnectionInfo>,
     request: &NewRequest,
     exchange: &Exchange,

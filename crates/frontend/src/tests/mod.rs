@@ -6,7 +6,7 @@ mod hostile;
 mod large_lines;
 mod page;
 mod raw;
-mod test_server;
+pub(super) mod test_server;
 mod tls;
 mod websocket;
 

@@ -30,7 +30,7 @@ use prost::Message as _;
 use super::raw;
 use crate::{
     Acceptor, Access, ClientMemory, Config, FrontLimits, Incoming, Listener, Meters, Protocols,
-    Security, Service, serve,
+    Security, serve,
 };
 
 /// A log of the calls that the service received, and of other test events.
@@ -59,7 +59,7 @@ async fn send_large_event(responses: &Responses) {
 }
 
 /// A service that echoes requests. Some methods behave differently for specific tests.
-struct Echo {
+pub struct Echo {
     heard: EventLog,
 }
 
@@ -117,12 +117,13 @@ impl Echo {
     }
 }
 
-impl Service for Echo {
-    fn stated_identity(&self) -> ClusterIdentity {
+/// The methods of [`cored_api::Api`] that the frontend calls.
+impl Echo {
+    pub(crate) fn stated_identity(&self) -> ClusterIdentity {
         ClusterIdentity::default()
     }
 
-    async fn unary(
+    pub(crate) async fn unary(
         self: Rc<Self>,
         call: Call,
         receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
@@ -131,7 +132,7 @@ impl Service for Echo {
         self.respond(call.method, &call, request).await.map(Progress::Done)
     }
 
-    async fn stream(
+    pub(crate) async fn stream(
         self: Rc<Self>,
         Call { method, .. }: Call,
         mut receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status> + 'static,
@@ -171,7 +172,12 @@ impl Service for Echo {
         }
     }
 
-    async fn page(self: Rc<Self>, path: String, query: String, _: Caller) -> Option<Page> {
+    pub(crate) async fn page(
+        self: Rc<Self>,
+        path: String,
+        query: String,
+        _: Caller,
+    ) -> Option<Page> {
         let page = |status, body: String| {
             Some(Page { status, content_type: "text/plain; charset=utf-8", body: body.into() })
         };

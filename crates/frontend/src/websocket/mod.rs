@@ -38,7 +38,7 @@ use super::body::{Body, with_reservation};
 use super::close_reason::CloseReason;
 use super::shutdown::{Stage, Ticket};
 use super::socket::Socket;
-use super::{ConnectionInfo, Front, Service, endpoints, gateway};
+use super::{ConnectionInfo, Front, endpoints, gateway};
 use inbox::Inbox;
 use outbox::Outbox;
 
@@ -67,8 +67,8 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
 }
 
 /// Validates an upgrade request and returns the handshake response.
-pub(super) fn accept<C>(
-    front: &Front<C>,
+pub(super) fn accept(
+    front: &Front,
     origin: &ConnectionInfo,
     path: &str,
     mut parts: Parts,
@@ -115,11 +115,11 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 
 /// Serves a connection once the response from [`accept`] is written. `early` holds the bytes that
 /// arrived along with the upgrade request.
-pub(super) async fn serve<C: Service>(
-    front: &Rc<Front<C>>,
+pub(super) async fn serve(
+    front: &Rc<Front>,
     origin: &ConnectionInfo,
     upgrade: Upgrade,
-    socket: Socket<Front<C>>,
+    socket: Socket<Front>,
     early: Bytes,
     ticket: &mut Ticket,
 ) -> Result<(), CloseReason> {
@@ -161,10 +161,10 @@ pub(super) async fn serve<C: Service>(
 }
 
 /// Pings the client whenever it has been idle for an interval. Fails if it does not respond.
-async fn keep_alive<C>(
-    front: &Front<C>,
-    inbox: &Inbox<Front<C>>,
-    outbox: &Outbox<'_, C>,
+async fn keep_alive(
+    front: &Front,
+    inbox: &Inbox<Front>,
+    outbox: &Outbox<'_>,
 ) -> io::Result<CloseCode> {
     let interval = front.config.limits.keepalive_interval;
     let timeout = front.config.limits.keepalive_timeout;

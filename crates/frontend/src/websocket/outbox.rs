@@ -20,15 +20,15 @@ use crate::socket::{BUFFERED_MAX, Socket};
 /// The sending side of a WebSocket.
 ///
 /// A large frame is written in parts, with backpressure. No control frame can be sent in between.
-pub(super) struct Outbox<'a, C> {
-    socket: &'a Socket<Front<C>>,
-    inbox: &'a Inbox<Front<C>>,
+pub(super) struct Outbox<'a> {
+    socket: &'a Socket<Front>,
+    inbox: &'a Inbox<Front>,
     is_in_frame: Cell<bool>,
     is_in_message: Cell<bool>,
 }
 
-impl<'a, C> Outbox<'a, C> {
-    pub(super) fn new(socket: &'a Socket<Front<C>>, inbox: &'a Inbox<Front<C>>) -> Outbox<'a, C> {
+impl<'a> Outbox<'a> {
+    pub(super) fn new(socket: &'a Socket<Front>, inbox: &'a Inbox<Front>) -> Outbox<'a> {
         Outbox { socket, inbox, is_in_frame: Cell::new(false), is_in_message: Cell::new(false) }
     }
 
