@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cored_disk::checkpoints::latest::LatestCheckpoint;
-use cored_disk::checkpoints::{Part, Throttle, ThrottleOverride};
+use cored_disk::checkpoints::{FilePart, Throttle, ThrottleOverride};
 use cored_store::mvcc::checkpoint::ReadError;
 
 use super::priority::enter_background;
@@ -42,8 +42,8 @@ pub(super) fn start(latest: LatestCheckpoint) -> io::Result<()> {
 fn check_next(latest: &LatestCheckpoint, number: &mut usize) -> Option<Duration> {
     let checkpoint = latest.in_memory()?;
     let contents = checkpoint.contents();
-    *number = (*number + 1).checked_rem(contents.parts().count())?;
-    let part = Part::all(contents).nth(*number).expect("in range");
+    *number = (*number + 1).checked_rem(contents.file_ranges().count())?;
+    let part = FilePart::all(contents).nth(*number).expect("in range");
     let bytes = part.len_bytes() as f64;
     let share = INTERVAL.mul_f64(bytes / contents.len_bytes() as f64).min(PAUSE_MAX);
     let file = Arc::clone(&checkpoint.files()[&part.file()]);

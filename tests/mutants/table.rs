@@ -271,10 +271,10 @@ pub const MUTANTS: &[Mutant] = &[
         name: "sub-revision order is lost across shards",
         rule: "R11",
         file: "crates/engine/src/engine/operations/claims.rs",
-        replace: "parts.entry(lane).or_default().push((sub, write));",
-        with: "let part = parts.entry(lane).or_default();
+        replace: "by_lane.entry(lane).or_default().push((sub, write));",
+        with: "let own = by_lane.entry(lane).or_default();
                 let _ = sub;
-                part.push((part.len() as u32, write));",
+                own.push((own.len() as u32, write));",
     },
     Mutant {
         name: "a write is acknowledged before it is durable",

@@ -10,7 +10,7 @@ use cored_config::WAL_DIR;
 use cored_store::mvcc::checkpoint::ReadError;
 use cored_store::types::Revision;
 
-use super::checkpoints::Part;
+use super::checkpoints::FilePart;
 use super::data_dir::{DataDirectory, Identity};
 use super::logs;
 use crate::Error;
@@ -61,7 +61,7 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummar
     checkpoints.state()?;
     let checkpoint = checkpoints.checkpoint();
     if let Some(checkpoint) = checkpoint {
-        Part::check_all(checkpoint).map_err(|error| match error {
+        FilePart::check_all(checkpoint).map_err(|error| match error {
             ReadError::Corrupt(it) => {
                 Error::Checkpoint { path: checkpoints.file(it.file), why: it.to_string() }
             }

@@ -10,21 +10,21 @@ use crate::types::KeyRange;
 
 /// The entries of a sealed index that are in `range`, which is never empty.
 #[derive(Clone, Debug)]
-pub struct SealedPart<T> {
+pub struct SealedRange<T> {
     pub(crate) range: KeyRange,
     pub(crate) entries: T,
 }
 
-/// Removes `range` from `parts`, and returns what was removed. O(parts).
+/// Removes `range` from `sealed`, and returns what was removed. O(`sealed.len()`).
 pub(crate) fn cut<T: Clone>(
-    parts: &mut Vec<SealedPart<T>>,
+    sealed: &mut Vec<SealedRange<T>>,
     range: &KeyRange,
-) -> Vec<SealedPart<T>> {
+) -> Vec<SealedRange<T>> {
     let mut inside = Vec::new();
-    for part in std::mem::take(parts) {
-        let restrict = |range| SealedPart { range, entries: part.entries.clone() };
-        inside.extend(part.range.intersect(range).map(restrict));
-        parts.extend(part.range.without(range).map(restrict));
+    for one in std::mem::take(sealed) {
+        let restrict = |range| SealedRange { range, entries: one.entries.clone() };
+        inside.extend(one.range.intersect(range).map(restrict));
+        sealed.extend(one.range.without(range).map(restrict));
     }
     inside
 }

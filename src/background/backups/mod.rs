@@ -28,7 +28,7 @@ use cored_api::status::Status;
 use cored_disk::backup::bbolt::{Layout, Writer};
 use cored_disk::backup::etcd::{self, ControlRecords};
 use cored_disk::checkpoints::latest::LatestCheckpoint;
-use cored_disk::checkpoints::{PartStream, StoredCheckpoint};
+use cored_disk::checkpoints::{FilePartStream, StoredCheckpoint};
 use cored_engine::checkpoint_format::{Manifest, Snapshot};
 use cored_proto::backup::Format;
 use futures_channel::{mpsc, oneshot};
@@ -140,7 +140,7 @@ fn write_native(
     let snapshot = Snapshot::of(&found.manifest);
     let head = snapshot.head();
     measured.send(snapshot.bytes).map_err(|_| cancelled())?;
-    let mut parts = PartStream::new(Arc::clone(&found.checkpoint), |_| true);
+    let mut parts = FilePartStream::new(Arc::clone(&found.checkpoint), |_| true);
     // This lets a later checkpoint free the index.
     drop((snapshot, found));
     chunks.send(head.into())?;

@@ -38,8 +38,8 @@ impl Parts {
         let copy =
             |part: std::ops::Range<u64>| stream[part.start as usize..part.end as usize].to_vec();
         Parts {
-            blocks: contents.blocks.iter().map(|row| copy(row.part())).collect(),
-            segments: contents.segments.iter().map(|row| copy(row.part())).collect(),
+            blocks: contents.blocks.iter().map(|row| copy(row.file_range())).collect(),
+            segments: contents.segments.iter().map(|row| copy(row.file_range())).collect(),
             manifest,
         }
     }

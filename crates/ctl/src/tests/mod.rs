@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cored_config::Config;
-use cored_disk::checkpoints::PartStream;
+use cored_disk::checkpoints::FilePartStream;
 use cored_disk::restore::RestoredIds;
 use cored_engine::checkpoint_format::{Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
@@ -97,7 +97,7 @@ fn load(manifest: &Manifest, read: impl Fn(FileId) -> Vec<u8>) -> Checkpoint {
 
 /// A checkpoint as a cored backup, without the checksum.
 fn stream_of(manifest: &Manifest, checkpoint: Checkpoint) -> Vec<u8> {
-    let mut parts = PartStream::new(Arc::new(checkpoint), |_| true);
+    let mut parts = FilePartStream::new(Arc::new(checkpoint), |_| true);
     let chunks = std::iter::from_fn(|| parts.next_chunk().expect("valid"));
     Snapshot::of(manifest).head().into_iter().chain(chunks.flatten()).collect()
 }

@@ -16,7 +16,7 @@ use cored_store::redo::DecodeError;
 use cored_store::types::{KeyRange, Revision};
 
 use super::Backup;
-use crate::checkpoints::Part;
+use crate::checkpoints::FilePart;
 
 /// An open cored backup. Its keys are in memory, and its values are read on demand.
 #[derive(Debug)]
@@ -110,7 +110,7 @@ impl Snapshot {
 
     /// Verifies all blocks, segments and values.
     pub fn check(&self) -> Result<(), Error> {
-        Part::check_all(&self.checkpoint)?;
+        FilePart::check_all(&self.checkpoint)?;
         Ok(self.checkpoint.check_values()?)
     }
 
@@ -125,7 +125,7 @@ impl Snapshot {
     pub fn copy_to(&self, sink: &mut impl Sink<Error = io::Error>) -> Result<Contents, Error> {
         let mut contents = self.checkpoint.contents().clone();
         for row in &mut contents.segments {
-            let mut part = Part::segment(row);
+            let mut part = FilePart::segment(row);
             sink.append(row.number, &[])?;
             while let Some(chunk) = part.next(&self.checkpoint)? {
                 sink.append(row.number, &chunk)?;
@@ -140,7 +140,7 @@ impl Snapshot {
             delta.index_bytes = delta.index_bytes.min(self.checkpoint.index_bytes());
         }
         for row in contents.all_blocks_mut() {
-            let block = Part::block(row).next(&self.checkpoint)?.unwrap_or_default();
+            let block = FilePart::block(row).next(&self.checkpoint)?.unwrap_or_default();
             let stored = sink.block(&block)?;
             row.file = stored.file;
             row.offset = stored.offset;

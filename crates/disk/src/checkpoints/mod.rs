@@ -45,7 +45,7 @@ use latest::LatestCheckpoint;
 use names::{MANIFEST, NEW, file_id, list, named};
 pub(crate) use names::{manifest_file, published};
 use parts::DirectFile;
-pub use parts::{Part, PartStream};
+pub use parts::{FilePart, FilePartStream};
 pub(crate) use writer::CheckpointWriter;
 pub use writer::{Throttle, ThrottleOverride};
 
@@ -518,7 +518,7 @@ impl Checkpoints {
         let segments = checkpoint.contents().segments.iter();
         let new: Vec<_> = segments.filter(|row| row.file == manifest.number).collect();
         for (done, row) in new.iter().enumerate() {
-            Part::segment(row)
+            FilePart::segment(row)
                 .check(&checkpoint, &mut || pace.pause((75 + 25 * done / new.len()) as u8))?;
         }
         Ok(checkpoint)

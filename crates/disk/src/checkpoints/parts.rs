@@ -21,7 +21,7 @@ const CHUNK_BYTES: u64 = 512 << 10;
 
 /// A block or a segment, and how much of it has been read.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct FilePart {
     file: FileId,
     bytes: Range<u64>,
     expected_crc: u32,
@@ -31,27 +31,33 @@ pub struct Part {
     crc: u32,
 }
 
-impl Part {
-    fn new(file: FileId, bytes: Range<u64>, expected_crc: u32) -> Part {
-        Part { file, bytes, expected_crc, expected_hash: None, read_bytes: 0, crc: 0 }
+impl FilePart {
+    fn new(file: FileId, bytes: Range<u64>, expected_crc: u32) -> FilePart {
+        FilePart { file, bytes, expected_crc, expected_hash: None, read_bytes: 0, crc: 0 }
     }
 
-    pub fn block(row: &BlockRef) -> Part {
-        Part { expected_hash: Some(row.hash), ..Part::new(row.file_id(), row.part(), row.crc) }
+    pub fn block(row: &BlockRef) -> FilePart {
+        FilePart {
+            expected_hash: Some(row.hash),
+            ..FilePart::new(row.file_id(), row.file_range(), row.crc)
+        }
     }
 
-    pub fn segment(row: &SegmentRef) -> Part {
-        Part::new(row.file_id(), row.part(), row.crc)
+    pub fn segment(row: &SegmentRef) -> FilePart {
+        FilePart::new(row.file_id(), row.file_range(), row.crc)
     }
 
     /// Verifies all blocks and segments.
     pub(crate) fn check_all(checkpoint: &Checkpoint) -> Result<(), ReadError> {
-        Part::all(checkpoint.contents()).try_for_each(|part| part.check(checkpoint, &mut || ()))
+        FilePart::all(checkpoint.contents()).try_for_each(|part| part.check(checkpoint, &mut || ()))
     }
 
     /// The blocks and then the segments, as in a backup.
-    pub fn all(contents: &Contents) -> impl DoubleEndedIterator<Item = Part> {
-        contents.all_blocks().map(Part::block).chain(contents.segments.iter().map(Part::segment))
+    pub fn all(contents: &Contents) -> impl DoubleEndedIterator<Item = FilePart> {
+        contents
+            .all_blocks()
+            .map(FilePart::block)
+            .chain(contents.segments.iter().map(FilePart::segment))
     }
 
     pub fn file(&self) -> FileId {
@@ -105,7 +111,7 @@ impl Part {
         Ok(())
     }
 
-    /// Like [`Part::check`], for a caller that holds only the part's file. It reports nothing.
+    /// Like [`FilePart::check`], for a caller that holds only the part's file. It reports nothing.
     pub fn check_in(
         mut self,
         file: &dyn CheckpointFile,
@@ -120,21 +126,27 @@ impl Part {
 
 /// Parts one after the other, each padded as in a backup. It keeps the checkpoint's files on the
 /// disk, but not its index in memory, so a slow receiver costs no memory.
-pub struct PartStream {
+pub struct FilePartStream {
     files: BTreeMap<FileId, Arc<dyn CheckpointFile>>,
     /// Learns of corrupt files, for as long as the member uses it.
     checkpoint: Weak<Checkpoint>,
     /// In reverse order.
-    left: Vec<Part>,
+    left: Vec<FilePart>,
 }
 
-impl PartStream {
+impl FilePartStream {
     /// The blocks of `checkpoint`, and its segments for which `is_wanted` is true.
-    pub fn new(checkpoint: Arc<Checkpoint>, is_wanted: impl Fn(&SegmentRef) -> bool) -> PartStream {
+    pub fn new(
+        checkpoint: Arc<Checkpoint>,
+        is_wanted: impl Fn(&SegmentRef) -> bool,
+    ) -> FilePartStream {
         let segments = checkpoint.contents().segments.iter().filter(|row| is_wanted(row));
-        let parts =
-            checkpoint.contents().all_blocks().map(Part::block).chain(segments.map(Part::segment));
-        PartStream {
+        let parts = checkpoint
+            .contents()
+            .all_blocks()
+            .map(FilePart::block)
+            .chain(segments.map(FilePart::segment));
+        FilePartStream {
             files: checkpoint.files().clone(),
             checkpoint: Arc::downgrade(&checkpoint),
             left: parts.rev().collect(),

@@ -162,7 +162,7 @@ impl Manifest {
     pub fn encode(&self) -> Vec<u8> {
         // Reserve a generous estimate, because growing the buffer would copy the control state,
         // which is large with many leases.
-        let entries = self.cuts.len() + self.contents.parts().count();
+        let entries = self.cuts.len() + self.contents.file_ranges().count();
         let mut out =
             Vec::with_capacity(HEAD_BYTES + 256 + self.control.len() + entries * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);

@@ -62,10 +62,10 @@ pub struct RangeTooLarge {
 pub enum Coverage {
     /// The shard owns the whole range, so it applies the limit and the sort order.
     Whole,
-    /// The shard owns a part of the range. The limit and the sort order are applied later, once the
+    /// The shard owns a subrange. The limit and the sort order are applied later, once the
     /// rows of all shards are merged. An unsorted, unfiltered request needs only the first
     /// `rows_max` rows of this shard. If `rows_max` is 0, only the count is needed.
-    Part { rows_max: usize },
+    Subrange { rows_max: usize },
 }
 
 /// The arguments of [`Shard::history`].
@@ -147,7 +147,7 @@ impl Shard {
         limits: ReadLimits,
     ) -> Result<Rows, RangeTooLarge> {
         let rows_max = match coverage {
-            Coverage::Part { rows_max } => rows_max,
+            Coverage::Subrange { rows_max } => rows_max,
             Coverage::Whole => page_rows(request),
         };
         // Do not report a read to the balancer if this shard only counts its keys for a page that

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cored_disk::checkpoints::transfer::{CheckpointSender, Purpose, Request, UploadStep};
-use cored_disk::checkpoints::{BuildError, Checkpoints, Part};
+use cored_disk::checkpoints::{BuildError, Checkpoints, FilePart};
 use cored_disk::file_system::{Access, FileSystem as _};
 use cored_engine::{BackgroundWork, Input, NeedsCheckpoint};
 use cored_handshake::Kind;
@@ -300,8 +300,8 @@ impl Member {
         in_use.dedup_by(|a, b| Arc::ptr_eq(a, b));
         for checkpoint in in_use {
             let written = checkpoint.blocks().iter().filter(|row| row.is_written());
-            let blocks = written.map(|row| (row.file_id(), row.part()));
-            for (file, part) in blocks.chain(checkpoint.contents().parts()) {
+            let blocks = written.map(|row| (row.file_id(), row.file_range()));
+            for (file, part) in blocks.chain(checkpoint.contents().file_ranges()) {
                 let len_bytes = self.directory.fs.peek_len_bytes(&self.checkpoints.file(file));
                 assert!(
                     len_bytes >= Some(part.end),
@@ -319,7 +319,7 @@ impl Member {
         let Some(contents) = self.checkpoints.latest().map(|found| &found.manifest.contents) else {
             return false;
         };
-        let parts: Vec<_> = contents.parts().collect();
+        let parts: Vec<_> = contents.file_ranges().collect();
         let Some((file, part)) = parts.get(random.index(parts.len().max(1))) else { return false };
         let offset = part.start + random.below(part.end - part.start);
         let path = self.checkpoints.file(*file);
@@ -364,7 +364,7 @@ impl Member {
         let Some(checkpoint) = self.checkpoints.checkpoint() else {
             return true;
         };
-        Part::all(checkpoint.contents()).all(|part| part.check(checkpoint, &mut || ()).is_ok())
+        FilePart::all(checkpoint.contents()).all(|part| part.check(checkpoint, &mut || ()).is_ok())
             && checkpoint.fault().is_none()
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::limits::Limits;
-use crate::moved::{self, SealedPart};
+use crate::moved::{self, SealedRange};
 use crate::mvcc::Store;
 use crate::probe::visit_entries;
 use crate::types::{KeyRange, LeaseId};
@@ -109,7 +109,7 @@ impl Eq for AttachedKey {}
 pub struct AttachedKeys {
     own: Bindings,
     /// The pairs that are not adopted yet.
-    sealed: Vec<SealedPart<Arc<Bindings>>>,
+    sealed: Vec<SealedRange<Arc<Bindings>>>,
     /// A sealed index that no shard reads any more, and that is being freed.
     unused: Option<Bindings>,
     /// The memory of the index that this shard has sealed, until the adoption is complete.
@@ -120,7 +120,7 @@ pub struct AttachedKeys {
 
 /// The leased keys of a moving range.
 #[derive(Debug)]
-pub struct MovedBindings(Vec<SealedPart<Arc<Bindings>>>);
+pub struct MovedBindings(Vec<SealedRange<Arc<Bindings>>>);
 
 /// Invariant: `keys` and `leases` hold the same pairs, so a key has at most one lease.
 #[derive(Debug, Default)]
@@ -273,7 +273,7 @@ impl AttachedKeys {
     ) -> impl Iterator<Item = &'a AttachedKey> + use<'a> {
         let mut own = self.own.iter(lease, start).map(|(key, _)| key).peekable();
         let mut sealed = Vec::new();
-        for SealedPart { range, entries } in &self.sealed {
+        for SealedRange { range, entries } in &self.sealed {
             let pairs = entries.iter(lease, start.max(&range.start));
             let pairs = pairs.take_while(|(key, _)| range.contains(key));
             let valid = pairs.filter(|(key, lease)| has_lease(store, key, *lease));
@@ -295,7 +295,7 @@ impl AttachedKeys {
         if self.own.leases.range::<[u8], _>(range.bounds()).next().is_some() {
             self.sealed_bytes = self.memory_bytes();
             let entries = Arc::new(std::mem::take(&mut self.own));
-            self.sealed.push(SealedPart { range: KeyRange::all(), entries });
+            self.sealed.push(SealedRange { range: KeyRange::all(), entries });
         }
         MovedBindings(moved::cut(&mut self.sealed, range))
     }
@@ -319,14 +319,14 @@ impl AttachedKeys {
             self.unused.take_if(|unused| unused.leases.is_empty());
             return;
         }
-        let Some(part) = self.sealed.last_mut() else {
+        let Some(sealed) = self.sealed.last_mut() else {
             self.sealed_bytes = 0;
             return;
         };
         let mut spent = 0;
-        for (key, &lease) in part.entries.leases.range::<[u8], _>(part.range.bounds()) {
+        for (key, &lease) in sealed.entries.leases.range::<[u8], _>(sealed.range.bounds()) {
             if spent >= entries_max {
-                part.range.start = key.to_vec();
+                sealed.range.start = key.to_vec();
                 return;
             }
             spent += 1 + key.len() / BYTES_PER_ENTRY;
@@ -334,7 +334,7 @@ impl AttachedKeys {
                 self.own.insert((key.clone(), lease));
             }
         }
-        self.unused = self.sealed.pop().and_then(|part| Arc::into_inner(part.entries));
+        self.unused = self.sealed.pop().and_then(|sealed| Arc::into_inner(sealed.entries));
         // The adopted keys may refer to the blocks of an earlier checkpoint.
         self.restart_sharing(&[]);
     }

@@ -105,9 +105,9 @@ impl Store {
         let mut live = self.checkpoint.live_at(range, at, steps)?;
         for layer in self.sealed_layers() {
             for owned in self.checkpoint.owned_in(range) {
-                let mut part = owned.intersect(range).expect("the ranges overlap");
-                part.start = part.start.as_slice().max(self.merged_end(layer)).to_vec();
-                live += layer.live_delta_at(&part, at, steps)?;
+                let mut subrange = owned.intersect(range).expect("the ranges overlap");
+                subrange.start = subrange.start.as_slice().max(self.merged_end(layer)).to_vec();
+                live += layer.live_delta_at(&subrange, at, steps)?;
             }
         }
         Some(live + self.active.live_delta_at(range, at, steps)?)

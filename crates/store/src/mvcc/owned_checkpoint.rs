@@ -121,11 +121,11 @@ impl OwnedCheckpoint {
     /// The number of live keys in `range`. O(log n).
     pub(super) fn live(&self, range: &KeyRange) -> i64 {
         let Some(checkpoint) = &self.checkpoint else { return 0 };
-        let live = |part: KeyRange| {
-            let end = part.end.map_or(checkpoint.live(), |end| checkpoint.rank(&end));
-            end.saturating_sub(checkpoint.rank(&part.start)) as i64
+        let live = |subrange: KeyRange| {
+            let end = subrange.end.map_or(checkpoint.live(), |end| checkpoint.rank(&end));
+            end.saturating_sub(checkpoint.rank(&subrange.start)) as i64
         };
-        self.parts(range).into_iter().map(live).sum()
+        self.subranges(range).into_iter().map(live).sum()
     }
 
     /// The number of keys in `range` that are live at `at`, or `None` if the budget `steps` runs
@@ -136,8 +136,8 @@ impl OwnedCheckpoint {
             return Some(self.live(range));
         }
         let mut live = self.live(range);
-        for part in self.parts(range) {
-            live -= checkpoint.change_since(&part, at, steps)?;
+        for subrange in self.subranges(range) {
+            live -= checkpoint.change_since(&subrange, at, steps)?;
         }
         Some(live)
     }
@@ -154,7 +154,7 @@ impl OwnedCheckpoint {
     ) -> Option<VersionId> {
         let checkpoint = self.checkpoint.as_ref()?;
         let through = through.min(checkpoint.at());
-        for version in checkpoint.history_from(&self.parts(range), from, through) {
+        for version in checkpoint.history_from(&self.subranges(range), from, through) {
             if !each(version) {
                 return Some(version.id());
             }
@@ -176,22 +176,22 @@ impl OwnedCheckpoint {
             return Some(checkpoint.resume(paused));
         }
         let through = through.min(checkpoint.at());
-        Some(checkpoint.history_from(&self.parts(&KeyRange::all()), from, through))
+        Some(checkpoint.history_from(&self.subranges(&KeyRange::all()), from, through))
     }
 
     pub(super) fn keys(&self, range: &KeyRange) -> OwnedKeys<'_> {
-        let mut parts = self.parts(range).into_iter();
-        let cursor = self.next_cursor(&mut parts);
-        OwnedKeys { owned: self, cursor, parts }
+        let mut subranges = self.subranges(range).into_iter();
+        let cursor = self.next_cursor(&mut subranges);
+        OwnedKeys { owned: self, cursor, subranges }
     }
 
-    /// Takes the next of `parts`, and returns a cursor over it.
+    /// Takes the next of `subranges`, and returns a cursor over it.
     fn next_cursor(
         &self,
-        parts: &mut std::vec::IntoIter<KeyRange>,
+        subranges: &mut std::vec::IntoIter<KeyRange>,
     ) -> Option<checkpoint::Cursor<'_>> {
-        let part = parts.next()?;
-        Some(self.checkpoint.as_ref()?.cursor(&part))
+        let subrange = subranges.next()?;
+        Some(self.checkpoint.as_ref()?.cursor(&subrange))
     }
 
     /// The checkpoint, if `key` is owned.
@@ -210,8 +210,8 @@ impl OwnedCheckpoint {
         });
     }
 
-    /// The owned parts of `range`, in key order.
-    fn parts(&self, range: &KeyRange) -> Vec<KeyRange> {
+    /// The owned subranges of `range`, in key order.
+    fn subranges(&self, range: &KeyRange) -> Vec<KeyRange> {
         if self.checkpoint.is_none() {
             return Vec::new();
         }
@@ -248,7 +248,7 @@ fn starting_in(blocks: &[BlockRef], range: &KeyRange) -> std::ops::Range<usize> 
 pub(super) struct OwnedKeys<'a> {
     owned: &'a OwnedCheckpoint,
     cursor: Option<checkpoint::Cursor<'a>>,
-    parts: std::vec::IntoIter<KeyRange>,
+    subranges: std::vec::IntoIter<KeyRange>,
 }
 
 impl<'a> OwnedKeys<'a> {
@@ -279,7 +279,7 @@ impl<'a> OwnedKeys<'a> {
             if let Some(result) = request(self.cursor.as_mut()?) {
                 return Some(result);
             }
-            self.cursor = self.owned.next_cursor(&mut self.parts);
+            self.cursor = self.owned.next_cursor(&mut self.subranges);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use super::WatcherId;
-use crate::moved::{self, SealedPart};
+use crate::moved::{self, SealedRange};
 use crate::probe::visit_entries;
 use crate::types::KeyRange;
 use crate::types::intervals::Intervals;
@@ -20,14 +20,14 @@ type Watchers = BTreeMap<WatcherId, bool>;
 #[derive(Debug, Default)]
 pub struct Registry {
     own: Index,
-    sealed: Vec<SealedPart<SealedWatchers>>,
+    sealed: Vec<SealedRange<SealedWatchers>>,
     /// A sealed index that no shard reads any more, and that is being freed.
     unused: Option<Index>,
 }
 
 /// The watchers of a moving range.
 #[derive(Debug)]
-pub struct MovedWatchers(Vec<SealedPart<SealedWatchers>>);
+pub struct MovedWatchers(Vec<SealedRange<SealedWatchers>>);
 
 /// The watchers of a sealed index that a shard has neither adopted nor removed.
 #[derive(Clone, Debug)]
@@ -88,7 +88,7 @@ impl Registry {
     /// Appends each watcher of `key` once, with its `prev_kv` flag. O(log watchers · (1 + found)).
     pub fn matching(&self, key: &[u8], out: &mut Vec<(WatcherId, bool)>) {
         self.own.matching(key, |watchers| out.extend(entries(watchers)));
-        for SealedPart { range, entries: sealed } in &self.sealed {
+        for SealedRange { range, entries: sealed } in &self.sealed {
             if range.contains(key) {
                 sealed.index.matching(key, |watchers| out.extend(sealed.remaining(watchers)));
             }
@@ -112,7 +112,7 @@ impl Registry {
         if !self.own.by_watcher.is_empty() {
             let index = Arc::new(std::mem::take(&mut self.own));
             let entries = SealedWatchers { index, passed: None, taken: BTreeSet::new() };
-            self.sealed.push(SealedPart { range: KeyRange::all(), entries });
+            self.sealed.push(SealedRange { range: KeyRange::all(), entries });
         }
         MovedWatchers(moved::cut(&mut self.sealed, range))
     }
@@ -191,8 +191,8 @@ impl Index {
         self.by_watcher.entry(watcher).or_default().push((range, prev_kv));
     }
 
-    /// Adds the ranges that `watcher` has in a sealed part.
-    fn copy(&mut self, part: &SealedPart<SealedWatchers>, watcher: WatcherId) {
+    /// Adds the ranges that `watcher` has in a sealed range.
+    fn copy(&mut self, part: &SealedRange<SealedWatchers>, watcher: WatcherId) {
         for (range, prev_kv) in &part.entries.index.by_watcher[&watcher] {
             if let Some(range) = range.intersect(&part.range) {
                 self.add(watcher, range, *prev_kv);

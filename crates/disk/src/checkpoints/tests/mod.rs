@@ -235,7 +235,7 @@ pub(super) fn value(found: &StoredCheckpoint, number: usize) -> Option<u8> {
 /// Verifies all blocks and segments of the latest checkpoint.
 pub(super) fn scrub(checkpoints: &Checkpoints) -> Result<(), ReadError> {
     let checkpoint = &latest(checkpoints).checkpoint;
-    Part::all(checkpoint.contents()).try_for_each(|part| part.check(checkpoint, &mut || ()))
+    FilePart::all(checkpoint.contents()).try_for_each(|part| part.check(checkpoint, &mut || ()))
 }
 
 pub(super) fn latest(checkpoints: &Checkpoints) -> &StoredCheckpoint {
@@ -395,7 +395,9 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
     let mut checkpoints = again;
     let reader = Arc::clone(&latest(&checkpoints).checkpoint);
     rewrite(&mut checkpoints, 0..10_000, 3).expect("a checkpoint");
-    Part::block(&first.contents.blocks[5]).check(&reader, &mut || ()).expect("it is not truncated");
+    FilePart::block(&first.contents.blocks[5])
+        .check(&reader, &mut || ())
+        .expect("it is not truncated");
     drop(reader);
     checkpoints.tidy_up();
     assert_eq!(disk.names(), ["000000000003.blocks", "000000000003.manifest"]);
@@ -408,7 +410,7 @@ fn a_backup_has_the_deltas_of_its_checkpoint() {
     let found = write(&mut checkpoints, [1_500, 3_000], 3).expect("a checkpoint");
     assert_eq!(found.manifest.contents.deltas.len(), 2);
     let mut file = cored_engine::checkpoint_format::Snapshot::of(&found.manifest).head();
-    let mut parts = PartStream::new(Arc::clone(&found.checkpoint), |_| true);
+    let mut parts = FilePartStream::new(Arc::clone(&found.checkpoint), |_| true);
     while let Some(chunk) = parts.next_chunk().expect("intact") {
         file.extend(chunk);
     }

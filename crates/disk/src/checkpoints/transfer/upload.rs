@@ -14,7 +14,7 @@ use cored_store::mvcc::checkpoint::Checkpoint;
 use super::{CHECKPOINT_FOLLOWS, NO_CHECKPOINT, Purpose, Request};
 use crate::checkpoints::latest::LatestCheckpoint;
 use crate::checkpoints::writer::WaiterGuard;
-use crate::checkpoints::{Checkpoints, PartStream, StoredCheckpoint, ThrottleOverride};
+use crate::checkpoints::{Checkpoints, FilePartStream, StoredCheckpoint, ThrottleOverride};
 use crate::pacing;
 
 /// How long a peer's request waits for a new checkpoint before the peer has to retry.
@@ -92,7 +92,7 @@ enum Stage {
         _unthrottled: WaiterGuard,
     },
     Declining,
-    Sending(PartStream),
+    Sending(FilePartStream),
     /// The number of requested values that were sent.
     SendingValues(Arc<Checkpoint>, usize),
     Done,
@@ -162,7 +162,7 @@ impl Upload {
                 tracing::info!(revision, "sending a checkpoint to another member");
                 let bytes = [vec![CHECKPOINT_FOLLOWS], Snapshot::of(&found.manifest).head()];
                 let is_wanted = |row: &_| !self.request.omits(row);
-                (Stage::Sending(PartStream::new(found.checkpoint, is_wanted)), bytes.concat())
+                (Stage::Sending(FilePartStream::new(found.checkpoint, is_wanted)), bytes.concat())
             }
             None if now_ms < until_ms => {
                 order.checkpoints().request();

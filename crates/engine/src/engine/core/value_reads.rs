@@ -27,7 +27,7 @@ use cored_store::types::{CoreId, LaneId};
 use super::{Core, waits};
 use crate::engine::message::Origin;
 use crate::engine::message::operations::Want;
-use crate::engine::message::reads::{PartRead, ShardRead, ShardsQuery};
+use crate::engine::message::reads::{ShardRead, ShardsQuery, SubrangeRead};
 use crate::engine::turn::{Effects, ValueReadId, WaitCause};
 use crate::request::Request;
 use crate::route::ClaimId;
@@ -52,8 +52,8 @@ pub enum Attempt<T> {
 /// The operation that runs again once its values have been read.
 pub enum ValueWaiter {
     Request(Origin, Request),
-    /// One shard's part of a cross-shard read. The given core coordinates that read.
-    Part(CoreId, PartRead),
+    /// One shard's subrange of a cross-shard read. The given core coordinates that read.
+    Subrange(CoreId, SubrangeRead),
     /// The reads of a transaction that holds its latches.
     Claim(ClaimId, Want),
     /// A query for a digest (a hash of the store) from the given core, with its operation ID.
@@ -65,11 +65,12 @@ impl ValueWaiter {
     pub fn client(&self) -> Option<Origin> {
         match self {
             ValueWaiter::Request(client, _)
-            | ValueWaiter::Part(_, PartRead { read: ShardRead::Range { client, .. }, .. }) => {
-                Some(*client)
-            }
+            | ValueWaiter::Subrange(
+                _,
+                SubrangeRead { read: ShardRead::Range { client, .. }, .. },
+            ) => Some(*client),
             ValueWaiter::Claim(_, want) => want.client(),
-            ValueWaiter::Part(..) | ValueWaiter::Digest(..) => None,
+            ValueWaiter::Subrange(..) | ValueWaiter::Digest(..) => None,
         }
     }
 }
@@ -251,11 +252,11 @@ impl ValueReads {
     }
 
     /// Called on a role change. Drops the parked requests and claims, which belong to the old role;
-    /// their clients get an error, or the requests are started again. Parts of cross-shard reads
-    /// and digests do not depend on the role, and stay.
+    /// their clients get an error, or the requests are started again. Subranges of cross-shard
+    /// reads and digests do not depend on the role, and stay.
     pub fn leave(&mut self) {
         let outlives = |parked: &ParkedOperation| {
-            matches!(parked.waiter, ValueWaiter::Part(..) | ValueWaiter::Digest(..))
+            matches!(parked.waiter, ValueWaiter::Subrange(..) | ValueWaiter::Digest(..))
         };
         self.parked.retain(|_, parked| outlives(parked));
         self.ready.retain(outlives);

@@ -18,7 +18,7 @@ use cored_store::limits::Limits;
 use cored_store::types::{CoreId, LaneId};
 
 use super::replies::is_forwarded;
-use crate::engine::message::reads::{PartRead, ShardRead};
+use crate::engine::message::reads::{ShardRead, SubrangeRead};
 use crate::engine::message::{Origin, operations};
 use crate::request::{ReadLimits, Request};
 
@@ -30,8 +30,8 @@ const BYTES_PER_KEY: usize = 512;
 
 pub enum Work {
     Request(Origin, LaneId, Request),
-    /// One shard's part of a cross-shard read, with the core that requested it.
-    Read(CoreId, PartRead),
+    /// One shard's subrange of a cross-shard read, with the core that requested it.
+    Read(CoreId, SubrangeRead),
     /// A message of an operation that latches keys (R9).
     Operation(operations::Message),
     /// Resumes the writes and claims (requests for latches) that were waiting for a released latch
@@ -67,7 +67,7 @@ impl Work {
             | Work::Operation(operations::Message::CrossShard { origin, .. }) => {
                 if is_forwarded(origin.id) { Class::ForwardedWrite } else { Class::OwnWrite }
             }
-            Work::Read(_, PartRead { read: ShardRead::Register { .. }, .. }) => Class::Short,
+            Work::Read(_, SubrangeRead { read: ShardRead::Register { .. }, .. }) => Class::Short,
             Work::Read(..) => Class::Read,
             Work::Operation(_) | Work::Unlatched(_) => Class::Latched,
         }
@@ -193,8 +193,8 @@ impl WorkQueue {
         true
     }
 
-    /// Called when the role changes. Drops all work except the shards' parts of cross-shard reads,
-    /// because reads for watchers continue in the new role.
+    /// Called when the role changes. Drops all work except the shards' subranges of cross-shard
+    /// reads, because reads for watchers continue in the new role.
     pub fn leave(&mut self) {
         for queue in &mut self.classes {
             queue.waiting.retain(|work| matches!(work, Work::Read(..)));

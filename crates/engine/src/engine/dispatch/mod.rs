@@ -172,9 +172,9 @@ fn on_reads(engine: &mut Engine, from: CoreId, message: reads::Message, fx: &mut
     use reads::Message;
     let core = &mut engine.core;
     match message {
-        Message::Read(part) => engine.submit(Work::Read(from, part), fx),
-        Message::ReadReply { op, part, found } => {
-            let result = engine.reads.receive(core, op, part, found, fx);
+        Message::Read(read) => engine.submit(Work::Read(from, read), fx),
+        Message::ReadReply { op, subrange, found } => {
+            let result = engine.reads.receive(core, op, subrange, found, fx);
             engine.watches.read_done(core, &mut engine.reads, result, fx);
         }
         Message::QueryAll { op, query: ShardsQuery::Stats } => {

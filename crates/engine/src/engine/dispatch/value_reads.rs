@@ -3,7 +3,7 @@
 use crate::engine::core::value_reads::{ParkedOperation, ValueWaiter};
 use crate::engine::core::waits;
 use crate::engine::message::operations::{self, ClaimResult};
-use crate::engine::message::reads::{self, PartRead, ShardReadReply, ShardsReply};
+use crate::engine::message::reads::{self, ShardReadReply, ShardsReply, SubrangeRead};
 use crate::engine::requests::shard::{self, Arrival};
 use crate::engine::{Engine, core::Core, turn::Effects};
 use crate::request::{Error, ReadLimits};
@@ -30,7 +30,7 @@ impl Engine {
                 ValueWaiter::Request(origin, request) => {
                     shard::process(core, origin, lane, request, Arrival::WithValues, fx)
                 }
-                ValueWaiter::Part(from, part) => shard::process_read(core, from, part, fx),
+                ValueWaiter::Subrange(from, read) => shard::process_read(core, from, read, fx),
                 // The keys are already latched, so the claim is empty.
                 ValueWaiter::Claim(op, want) => core.grant(op, lane, &Claim::default(), want, fx),
                 ValueWaiter::Digest(from, op, query) => {
@@ -51,9 +51,9 @@ impl Engine {
 fn fail(core: &mut Core, waiter: ValueWaiter, fx: &mut Effects) {
     match waiter {
         ValueWaiter::Request(origin, _) => core.respond(origin, Err(Error::Corrupt), fx),
-        ValueWaiter::Part(from, PartRead { op, part, .. }) => {
+        ValueWaiter::Subrange(from, SubrangeRead { op, subrange, .. }) => {
             let found = ShardReadReply::Corrupt;
-            core.send(from, reads::Message::ReadReply { op, part, found }, fx);
+            core.send(from, reads::Message::ReadReply { op, subrange, found }, fx);
         }
         ValueWaiter::Claim(op, _) => {
             let result = ClaimResult::Corrupt;

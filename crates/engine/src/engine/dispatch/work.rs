@@ -69,7 +69,7 @@ impl Engine {
             Work::Request(origin, lane, request) => {
                 shard::process(&mut self.core, origin, lane, request, Arrival::First, fx);
             }
-            Work::Read(from, part) => shard::process_read(&mut self.core, from, part, fx),
+            Work::Read(from, read) => shard::process_read(&mut self.core, from, read, fx),
             Work::Operation(message) => super::on_operation_step(self, message, fx),
             Work::Unlatched(lane) => {
                 let has_resumed_all = self.core.resume_unlatched(lane, fx);

@@ -1,8 +1,8 @@
 //! Messages between cores for reads that span shards (see `engine::reads`). They are delivered even
 //! if the role changes.
 //!
-//! Here, a *part* is one shard's share of a read. The *digest* is the hash that `HashKV` returns,
-//! and a *record* is a version encoded for that hash, not a log record.
+//! A read asks each shard for the subrange that it owns. A digest is the hash that `HashKV`
+//! returns, and each of its inputs is one encoded version.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::shard::{HistoryReply, RangeTooLarge, Rows};
 
 #[derive(Debug)]
 pub enum Message {
-    Read(PartRead),
+    Read(SubrangeRead),
     ReadReply {
         /// The operation's ID on the receiver.
         op: u64,
-        part: usize,
+        subrange: usize,
         found: ShardReadReply,
     },
     /// A query to all of the receiver's shards.
@@ -44,13 +44,13 @@ pub enum Message {
     },
 }
 
-/// One shard's part of a read operation.
+/// Asks one shard for its subrange of a cross-shard read.
 #[derive(Debug)]
-pub struct PartRead {
+pub struct SubrangeRead {
     /// The operation's ID on the sender.
     pub op: u64,
-    /// The index among the operation's parts, which the reply repeats.
-    pub part: usize,
+    /// The index among the operation's subranges, which the reply repeats.
+    pub subrange: usize,
     pub lane: LaneId,
     pub range: KeyRange,
     pub read: ShardRead,
@@ -61,13 +61,13 @@ pub struct PartRead {
 pub enum ShardRead {
     Range {
         client: Origin,
-        /// The client's request, shared by all parts.
+        /// The client's request, shared by all subranges.
         request: Arc<pb::RangeRequest>,
         at: Revision,
         /// How many rows are needed at most; 0 for only the count. See
-        /// [`Coverage::Part`](crate::shard::Coverage::Part).
+        /// [`Coverage::Subrange`](crate::shard::Coverage::Subrange).
         rows_max: usize,
-        /// Limits for this part of the response.
+        /// Limits for the rows of this subrange.
         limits: ReadLimits,
     },
     /// Reads past events for a watcher.

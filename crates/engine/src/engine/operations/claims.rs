@@ -204,15 +204,15 @@ impl Claims {
         let mut per_lane: BTreeMap<LaneId, Vec<RecordToApply>> = BTreeMap::new();
         for RecordToApply { at, writes, part } in records {
             // Each shard's share of this record's writes.
-            let mut parts: BTreeMap<LaneId, Vec<(u32, Write)>> = BTreeMap::new();
+            let mut by_lane: BTreeMap<LaneId, Vec<(u32, Write)>> = BTreeMap::new();
             if part.is_some_and(|part| part.is_last) {
-                parts.extend(core.control.map.lanes().into_iter().map(|lane| (lane, Vec::new())));
+                by_lane.extend(core.control.map.lanes().into_iter().map(|lane| (lane, Vec::new())));
             }
             for (sub, write) in writes {
                 let lane = core.control.map.lane_of(&write.key);
-                parts.entry(lane).or_default().push((sub, write));
+                by_lane.entry(lane).or_default().push((sub, write));
             }
-            for (lane, writes) in parts {
+            for (lane, writes) in by_lane {
                 per_lane.entry(lane).or_default().push(RecordToApply { at, writes, part });
             }
         }

@@ -1,6 +1,6 @@
 //! Reads a watcher's history from the shards that own its range, and registers the watcher with
-//! them. Each shard reads its *part* of the range, and this core merges the parts. If keys have
-//! moved, their part is requested again using the newer range map.
+//! them. Each shard reads its subrange, and this core merges the subranges. If keys have
+//! moved, their subrange is requested again using the newer range map.
 //!
 //! This module passes the replies for range reads on to `ranges`.
 
@@ -13,7 +13,7 @@ use cored_store::watch::WatcherId;
 use super::merging::{WatcherRead, merge_history};
 use super::ranges::RangeReads;
 use super::status::StatusRequests;
-use crate::engine::message::reads::{Message, PartRead, ShardRead, ShardReadReply};
+use crate::engine::message::reads::{Message, ShardRead, ShardReadReply, SubrangeRead};
 use crate::engine::{core::Core, turn::Effects};
 
 /// The reads in progress, by operation ID.
@@ -28,15 +28,15 @@ pub struct ShardedReads {
 struct ShardedRead {
     watcher: WatcherId,
     read: ShardRead,
-    parts: Vec<Part>,
-    /// The number of parts whose shards have not replied yet.
+    subranges: Vec<Subrange>,
+    /// The number of subranges whose shards have not replied yet.
     missing: usize,
 }
 
-struct Part {
+struct Subrange {
     range: KeyRange,
-    /// `None` until the shard replies. If the keys have moved, this stays `None`, and new parts are
-    /// added to read the range from its new owners.
+    /// `None` until the shard replies. If the keys have moved, this stays `None`, and new subranges
+    /// are added to read the range from its new owners.
     reply: Option<ShardReadReply>,
 }
 
@@ -55,22 +55,22 @@ impl ShardedReads {
         fx: &mut Effects,
     ) -> WatcherResult {
         let op = core.new_operation();
-        let read = ShardedRead { watcher, read, parts: Vec::new(), missing: 0 };
+        let read = ShardedRead { watcher, read, subranges: Vec::new(), missing: 0 };
         self.reads.insert(op, read);
-        self.add_parts(core, op, keys, fx);
+        self.add_subranges(core, op, keys, fx);
         self.end_if_complete(op)
     }
 
-    /// Requests a part from each shard that owns some of `keys`.
-    fn add_parts(&mut self, core: &mut Core, op: u64, keys: &KeyRange, fx: &mut Effects) {
+    /// Requests a subrange from each shard that owns some of `keys`.
+    fn add_subranges(&mut self, core: &mut Core, op: u64, keys: &KeyRange, fx: &mut Effects) {
         let running = self.reads.get_mut(&op).expect("a running read");
         let read = running.read.clone();
         for (range, lane) in core.control.map.split(keys) {
-            let part = running.parts.len();
-            running.parts.push(Part { range: range.clone(), reply: None });
+            let subrange = running.subranges.len();
+            running.subranges.push(Subrange { range: range.clone(), reply: None });
             running.missing += 1;
-            let part = PartRead { op, part, lane, range, read: read.clone() };
-            core.send(core.core_of(lane), Message::Read(part), fx);
+            let message = SubrangeRead { op, subrange, lane, range, read: read.clone() };
+            core.send(core.core_of(lane), Message::Read(message), fx);
         }
     }
 
@@ -80,12 +80,12 @@ impl ShardedReads {
         self.ranges.leave();
     }
 
-    /// Called when a leader steps down. Removes the events above revision `at` from the parts
+    /// Called when a leader steps down. Removes the events above revision `at` from the subranges
     /// received so far, because those events may become void.
     pub fn drop_above(&mut self, at: Revision) {
-        let parts = self.reads.values_mut().flat_map(|running| &mut running.parts);
-        for part in parts {
-            if let Some(ShardReadReply::History(history)) = &mut part.reply {
+        let subranges = self.reads.values_mut().flat_map(|running| &mut running.subranges);
+        for subrange in subranges {
+            if let Some(ShardReadReply::History(history)) = &mut subrange.reply {
                 probe_if("a watcher's read is rolled back", history.next.0 > at.next());
                 history.events.retain(|event| event.revision <= at);
                 history.next = history.next.min((at.next(), 0));
@@ -97,22 +97,22 @@ impl ShardedReads {
         &mut self,
         core: &mut Core,
         op: u64,
-        part: usize,
+        subrange: usize,
         found: ShardReadReply,
         fx: &mut Effects,
     ) -> WatcherResult {
         let Some(running) = self.reads.get_mut(&op) else {
             // The operation is not a watcher's read, so the reply is for a range read.
-            self.ranges.receive(core, op, part, found, fx);
+            self.ranges.receive(core, op, subrange, found, fx);
             return None;
         };
         running.missing -= 1;
         if let ShardReadReply::WrongOwner = found {
             probe("a watcher's read follows a move");
-            let range = running.parts[part].range.clone();
-            self.add_parts(core, op, &range, fx);
+            let range = running.subranges[subrange].range.clone();
+            self.add_subranges(core, op, &range, fx);
         } else {
-            running.parts[part].reply = Some(found);
+            running.subranges[subrange].reply = Some(found);
         }
         self.end_if_complete(op)
     }
@@ -122,9 +122,9 @@ impl ShardedReads {
             return None;
         }
         let mut done = self.reads.remove(&op).expect("a running read");
-        done.parts.sort_by(|a, b| a.range.start.cmp(&b.range.start));
-        let parts = done.parts.into_iter().filter_map(|part| part.reply);
-        let read = match (&done.read, merge_history(parts)) {
+        done.subranges.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        let subranges = done.subranges.into_iter().filter_map(|subrange| subrange.reply);
+        let read = match (&done.read, merge_history(subranges)) {
             (ShardRead::Register { .. }, WatcherRead::History(events, _)) => {
                 WatcherRead::Registered(events)
             }

@@ -1,7 +1,7 @@
 //! Executes requests and reads on this core's shards. Each read is charged to the `TurnMeter`,
 //! which limits the work done in one turn.
 //!
-//! A *part* is the subrange of a cross-shard read that one shard owns. A *slice* is one of a series
+//! A cross-shard read asks each shard for the subrange that it owns. A *slice* is one of a series
 //! of requests that read a range that is too large for one turn. A *pin* keeps a revision readable
 //! despite compactions, unless the pin is revoked. A parameter `index` selects one of `core.lanes`.
 
@@ -19,7 +19,7 @@ use crate::engine::core::value_reads::{Attempt, ValueWaiter};
 use crate::engine::core::work::TurnMeter;
 use crate::engine::core::{Core, waits};
 use crate::engine::message::Origin;
-use crate::engine::message::reads::{self, PartRead, ShardRead, ShardReadReply};
+use crate::engine::message::reads::{self, ShardRead, ShardReadReply, SubrangeRead};
 use crate::engine::turn::{Effects, WaitCause};
 use crate::order::Pin;
 use crate::request::{Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, Slice};
@@ -136,13 +136,13 @@ fn read_slice(core: &mut Core, index: usize, slice: &Slice) -> Result<Reply, Err
     Ok(Reply { revision: slice.at, body: ReplyBody::Slice(sliced) })
 }
 
-/// Reads one shard's part of a cross-shard read, and replies to core `from`.
-pub fn process_read(core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effects) {
-    let PartRead { op, part, lane, range, read } = part;
+/// Reads one shard's subrange of a cross-shard read, and replies to core `from`.
+pub fn process_read(core: &mut Core, from: CoreId, message: SubrangeRead, fx: &mut Effects) {
+    let SubrangeRead { op, subrange, lane, range, read } = message;
     let index = core.lane_index(lane);
     let found = match core.locate(index, std::slice::from_ref(&range)) {
         KeyLocation::Here => {
-            match core.attempt(index, |core| read_part(core, index, &range, &read)) {
+            match core.attempt(index, |core| read_subrange(core, index, &range, &read)) {
                 Attempt::Done(found) => found,
                 // These replies contain no values, so the missing ones need not be read.
                 Attempt::Missing(
@@ -150,22 +150,27 @@ pub fn process_read(core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effe
                     _,
                 ) => found,
                 Attempt::Missing(_, missing) => {
-                    let part = PartRead { op, part, lane, range, read };
-                    return core.park(lane, ValueWaiter::Part(from, part), missing, fx);
+                    let message = SubrangeRead { op, subrange, lane, range, read };
+                    return core.park(lane, ValueWaiter::Subrange(from, message), missing, fx);
                 }
             }
         }
         KeyLocation::Arriving => {
             probe("a read waits for keys that are moving");
-            let part = reads::Message::Read(PartRead { op, part, lane, range, read });
-            return core.lanes[index].awaiting_keys.push((from, part.into()));
+            let message = reads::Message::Read(SubrangeRead { op, subrange, lane, range, read });
+            return core.lanes[index].awaiting_keys.push((from, message.into()));
         }
         KeyLocation::Elsewhere => ShardReadReply::WrongOwner,
     };
-    core.send(from, reads::Message::ReadReply { op, part, found }, fx);
+    core.send(from, reads::Message::ReadReply { op, subrange, found }, fx);
 }
 
-fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) -> ShardReadReply {
+fn read_subrange(
+    core: &mut Core,
+    index: usize,
+    range: &KeyRange,
+    read: &ShardRead,
+) -> ShardReadReply {
     let compacted = core.control.compacted;
     let pins = core.order.pins();
     // The oldest revision that `pin` keeps readable, or `Revision::MAX` if there is no pin or it
@@ -180,7 +185,7 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
     match *read {
         ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
         ShardRead::Range { ref request, at, rows_max, limits, .. } => {
-            let rows = shard.range(request, range, at, Coverage::Part { rows_max }, limits);
+            let rows = shard.range(request, range, at, Coverage::Subrange { rows_max }, limits);
             spend_range(&mut core.turn.meter, &rows);
             ShardReadReply::Rows(rows, shard.store().key_set_revision().clone())
         }

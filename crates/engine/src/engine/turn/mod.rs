@@ -217,7 +217,7 @@ pub struct Effects {
 }
 
 /// The start or the end of a wait. The core that reports the start also reports the end, unless the
-/// role changes first. The parts of a range can wait concurrently.
+/// role changes first. The subranges of a range can wait concurrently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestWait {
     /// The core of the request's client.

@@ -48,7 +48,7 @@ const GROUP: usize = 32;
 /// hints      K × u32        four bytes of the key after the common prefix, big-endian
 /// tops       ⌊K/32⌋ × u32   the last hint of each group of 32
 /// skip       u32            length of the common prefix of all keys
-/// has_next_part  bool       the next block has newer versions of the only key
+/// overflows      bool       the next block has newer versions of the only key
 /// continues  bool           the previous block has older versions of the only key
 /// ```
 ///
@@ -73,7 +73,7 @@ pub(in crate::mvcc) struct Block {
     pub(in crate::mvcc) hints: Vec<u32>,
     pub(in crate::mvcc) tops: Vec<u32>,
     pub(in crate::mvcc) skip: u32,
-    pub(in crate::mvcc) has_next_part: bool,
+    pub(in crate::mvcc) overflows: bool,
     pub(in crate::mvcc) continues: bool,
 }
 
@@ -192,7 +192,7 @@ impl ValidArchive {
         if !starts_with_heap
             || !row.starts_with(first_key)
             || stats.latest > at
-            || !stats.matches_descriptor(row, block.has_next_part || block.continues)
+            || !stats.matches_descriptor(row, block.overflows || block.continues)
         {
             return Err(CorruptionKind::Row);
         }
@@ -226,7 +226,7 @@ impl<'a> BlockView<'a> {
             hints: column(&self.block.hints),
             tops: column(&self.block.tops),
             skip: self.block.skip.to_native(),
-            has_next_part: self.block.has_next_part,
+            overflows: self.block.overflows,
             continues: self.block.continues,
             ..Block::default()
         };
@@ -234,9 +234,10 @@ impl<'a> BlockView<'a> {
         block.archive()
     }
 
-    /// The block does not say at which revision the next part begins, so `next_from` is only a bound.
+    /// The block does not say at which revision the next overflow block begins, so `next_from` is
+    /// only a bound.
     pub(super) fn continuation(&self) -> Continuation {
-        let next_from = self.block.has_next_part.then_some(Revision::MAX);
+        let next_from = self.block.overflows.then_some(Revision::MAX);
         Continuation { continues: self.block.continues, next_from }
     }
 
@@ -470,7 +471,7 @@ impl<'a> BlockView<'a> {
             && (block.firsts.len() == keys || block.firsts.is_empty() && versions == keys)
             && block.order.len() == versions
             && block.live.len() == keys.div_ceil(64)
-            && (keys == 1 || !block.has_next_part && !block.continues)
+            && (keys == 1 || !block.overflows && !block.continues)
             && block.places.first()?.at.to_native() == 0
             && self.first_version(0) == 0;
         let hints = block.hints.as_slice();
@@ -502,7 +503,7 @@ impl<'a> BlockView<'a> {
             if self.is_live(k) != (key_stats.live == 1) {
                 return None;
             }
-            stats.merge(&if block.has_next_part { key_stats.part() } else { key_stats });
+            stats.merge(&if block.overflows { key_stats.without_key() } else { key_stats });
         }
         // The bits of `live` after the last key must be zero.
         let used_bits = (keys - 1) as u32 % 64 + 1;

@@ -110,15 +110,14 @@ impl<'a> BlockSlice<'a> {
 ///
 /// Blocks are usually 1/2 to 5/4 of the target size. A block between two reused blocks can be
 /// smaller, and a block with a very large version can be larger. A key whose versions together
-/// exceed the target is split into *parts*, each in a block of its own. These are unrelated to the
-/// parts of a large revision (R12).
+/// exceed the target gets several blocks of its own, its overflow blocks.
 pub(in crate::mvcc) struct Builder {
     /// The target size of a block on disk.
     block_bytes: usize,
     open: OpenBlock,
     done: Blocks,
-    /// Whether the last block is a part whose key continues in the next block.
-    has_next_part: bool,
+    /// Whether the key of the last block continues in the next block.
+    overflows: bool,
     /// The last key added or reused.
     last_key: Option<Vec<u8>>,
 }
@@ -129,7 +128,7 @@ impl Builder {
             block_bytes,
             open: OpenBlock::default(),
             done: Blocks::default(),
-            has_next_part: false,
+            overflows: false,
             last_key: None,
         }
     }
@@ -148,17 +147,19 @@ impl Builder {
         let Some(mut version) = versions.next() else { return };
         self.advance_to_key(key);
         let size = |version: &VersionRef<'_>| VERSION_COLUMN_BYTES + entry_len(version);
-        // Each part stores the key again, so a very long key could fill the target size and leave no
-        // room for versions. A part may therefore grow to twice the key's length.
-        let part_bytes = self.block_bytes.max(2 * key.len());
-        let room_bytes = part_bytes.saturating_sub(KEY_COLUMN_BYTES + size_of::<u32>() + key.len());
+        // Each overflow block stores the key again, so a very long key could fill the target size
+        // and leave no room for versions. Such a block may therefore grow to twice the key's
+        // length.
+        let overflow_bytes = self.block_bytes.max(2 * key.len());
+        let room_bytes =
+            overflow_bytes.saturating_sub(KEY_COLUMN_BYTES + size_of::<u32>() + key.len());
         let mut used_bytes = size(&version);
         for next in versions {
             assert!(version.id() < next.id(), "a key's versions must be ascending");
             used_bytes += size(&next);
             if used_bytes > room_bytes {
                 self.open.push_latest(key, &version);
-                self.end_part(Some(next.modified));
+                self.end_overflow_block(Some(next.modified));
                 used_bytes = size(&next);
             } else {
                 self.open.push_old(&version);
@@ -166,14 +167,14 @@ impl Builder {
             version = next;
         }
         self.open.push_latest(key, &version);
-        if next_from.is_some() || self.has_next_part {
-            self.end_part(next_from);
+        if next_from.is_some() || self.overflows {
+            self.end_overflow_block(next_from);
         } else {
             self.emit_full_blocks();
         }
     }
 
-    /// Prepares to [copy](Builder::copy) keys from a block that is not a part.
+    /// Prepares to [copy](Builder::copy) keys from a block that is not an overflow block.
     pub(super) fn source<'a>(&mut self, view: LoadedView<'a>) -> Source<'a> {
         self.open.source(view)
     }
@@ -183,7 +184,7 @@ impl Builder {
         if keys.is_empty() {
             return;
         }
-        assert!(!self.has_next_part, "the last key is incomplete");
+        assert!(!self.overflows, "the last key is incomplete");
         self.assert_is_next(source.view.keys.key(keys.start));
         self.set_last_key(source.view.keys.key(keys.end - 1));
         self.open.copy(source, keys);
@@ -194,12 +195,12 @@ impl Builder {
     ///
     /// # Panics
     /// If the block's first key is out of order. It must equal the last key if that key awaits its
-    /// next part, and be greater otherwise.
+    /// next overflow block, and be greater otherwise.
     pub(super) fn reuse(&mut self, row: &BlockRef, block: &LoadedBlock) {
         self.flush(0);
         self.advance_to_key(&row.first_key);
         // A key is counted only in its last block.
-        self.has_next_part = row.keys == 0;
+        self.overflows = row.keys == 0;
         self.done.push(row.clone(), block.clone());
     }
 
@@ -218,8 +219,8 @@ impl Builder {
         (1..self.block_bytes / 4).contains(&self.size())
     }
 
-    pub(super) fn has_next_part(&self) -> bool {
-        self.has_next_part
+    pub(super) fn overflows(&self) -> bool {
+        self.overflows
     }
 
     /// Removes and returns the blocks that are complete.
@@ -229,7 +230,7 @@ impl Builder {
 
     /// Returns the remaining blocks.
     pub(in crate::mvcc) fn finish(mut self) -> Blocks {
-        assert!(!self.has_next_part, "the last key is incomplete");
+        assert!(!self.overflows, "the last key is incomplete");
         self.flush(0);
         self.done
     }
@@ -246,7 +247,7 @@ impl Builder {
 
     fn assert_is_next(&self, key: &[u8]) {
         let last = self.last_key.as_deref();
-        if self.has_next_part {
+        if self.overflows {
             assert_eq!(last, Some(key), "a key's versions must be contiguous");
         } else {
             let ascends = last.is_none_or(|last| last < key);
@@ -261,9 +262,9 @@ impl Builder {
     }
 
     /// Gives the last buffered key a block of its own.
-    fn end_part(&mut self, next_from: Option<Revision>) {
+    fn end_overflow_block(&mut self, next_from: Option<Revision>) {
         self.flush(1);
-        self.emit(1, Continuation { continues: self.has_next_part, next_from });
+        self.emit(1, Continuation { continues: self.overflows, next_from });
     }
 
     fn emit_full_blocks(&mut self) {
@@ -288,9 +289,9 @@ impl Builder {
         }
     }
 
-    fn emit(&mut self, count: usize, parts: Continuation) {
-        let (row, block) = self.open.take(count, parts);
-        self.has_next_part = parts.next_from.is_some();
+    fn emit(&mut self, count: usize, continuation: Continuation) {
+        let (row, block) = self.open.take(count, continuation);
+        self.overflows = continuation.next_from.is_some();
         self.done.push(row, block);
     }
 }

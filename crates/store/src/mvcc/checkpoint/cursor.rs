@@ -1,6 +1,6 @@
 //! A cursor that iterates over the checkpoint's keys in order, each with all its versions.
 //!
-//! A key with many versions spans consecutive blocks, its *parts*. A part has no other key.
+//! A key with many versions spans consecutive blocks, its overflow blocks, which have no other key.
 
 use std::cmp::Ordering;
 
@@ -88,9 +88,9 @@ impl<'a> Cursor<'a> {
         self.open.as_ref()
     }
 
-    /// Opens the current block. If it is one of a key's parts, opens that key's last part instead.
+    /// Opens the current block. If it is an overflow block, opens the last one of its key instead.
     fn open_block(&mut self) {
-        self.block = self.checkpoint.last_part(self.block);
+        self.block = self.checkpoint.last_block_of_key(self.block);
         let view = self.checkpoint.view(self.block);
         // Only the first and the last block of the range can have keys outside it.
         let next = if self.started { 0 } else { view.keys.lower_bound(&self.range.start) };
@@ -111,7 +111,7 @@ impl<'a> KeyRef<'a> {
     /// All versions, oldest first.
     pub fn versions(&self) -> impl Iterator<Item = VersionRef<'a>> + use<'a> {
         let checkpoint = self.checkpoint;
-        let earlier = checkpoint.first_part(self.block)..self.block;
+        let earlier = checkpoint.first_block_of_key(self.block)..self.block;
         let earlier = earlier.flat_map(move |block| checkpoint.view(block).key_versions(0));
         earlier.chain(self.view.key_versions(self.number))
     }
@@ -127,7 +127,7 @@ impl<'a> KeyRef<'a> {
         if found.is_some() || !self.checkpoint.continues(self.block) {
             return found;
         }
-        // The version can only be in an earlier part, where the key has index 0.
-        self.checkpoint.view(self.checkpoint.part_at(self.block, at)).at(0, at)
+        // The version can only be in an earlier overflow block, where the key has index 0.
+        self.checkpoint.view(self.checkpoint.block_at(self.block, at)).at(0, at)
     }
 }

@@ -143,7 +143,7 @@ impl DeltaMerge<'_> {
             if last.zip(end).is_some_and(|(last, end)| last.last_key() >= end) {
                 break;
             }
-            let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.part())?;
+            let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.file_range())?;
             let checked = ValidArchive::check(bytes, row, self.at);
             let (block, _) = checked.map_err(|why| row.corruption(why))?;
             if last.is_some_and(|last| !last.precedes(&block.view(&[]))) {

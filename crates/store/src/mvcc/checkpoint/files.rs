@@ -17,9 +17,9 @@ use super::super::version::VersionId;
 pub trait CheckpointFile: Send + Sync {
     fn len_bytes(&self) -> u64;
 
-    /// Reads the byte range `part` with blocking I/O. Fails with [`io::ErrorKind::InvalidData`] if
+    /// Reads the bytes in `range` with blocking I/O. Fails with [`io::ErrorKind::InvalidData`] if
     /// the disk has lost the data. After any other error, the data may still be intact.
-    fn read(&self, part: Range<u64>) -> io::Result<Bytes>;
+    fn read(&self, range: Range<u64>) -> io::Result<Bytes>;
 }
 
 /// A file in memory, such as a mapped backup.
@@ -28,8 +28,8 @@ impl<T: AsRef<[u8]> + Send + Sync> CheckpointFile for T {
         self.as_ref().len() as u64
     }
 
-    fn read(&self, part: Range<u64>) -> io::Result<Bytes> {
-        let bytes = self.as_ref().get(part.start as usize..part.end as usize);
+    fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        let bytes = self.as_ref().get(range.start as usize..range.end as usize);
         Ok(Bytes::copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidData)?))
     }
 }
@@ -135,7 +135,7 @@ impl SegmentRef {
     }
 
     /// The segment's byte range in its file.
-    pub fn part(&self) -> Range<u64> {
+    pub fn file_range(&self) -> Range<u64> {
         self.offset..self.offset.saturating_add(self.len.into())
     }
 }
@@ -190,14 +190,14 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// Reads the byte range `part` from `handle`. `file` names the file in errors.
+/// Reads the bytes in `range` from `handle`. `file` names the file in errors.
 pub fn read(
     handle: &dyn CheckpointFile,
     file: FileId,
-    part: Range<u64>,
+    range: Range<u64>,
 ) -> Result<Bytes, ReadError> {
-    let offset = part.start;
-    handle.read(part).map_err(|source| match source.kind() {
+    let offset = range.start;
+    handle.read(range).map_err(|source| match source.kind() {
         io::ErrorKind::InvalidData => {
             Corruption { file, offset, why: CorruptionKind::Unreadable }.into()
         }

@@ -63,13 +63,13 @@ pub(in crate::mvcc) fn merge<'a>(
     for (number, row) in old.rows.iter().enumerate() {
         let continues = number > 0 && old.rows[number - 1].keys == 0;
         if row.keys == 0 {
-            merge.add_part(old, number, continues);
+            merge.add_overflow_block(old, number, continues);
             continue;
         }
         let end = old.rows.get(number + 1).map(|next| &next.first_key[..]);
-        let lost_earlier_parts = continues && !merge.builder.has_next_part();
+        let lost_earlier_blocks = continues && !merge.builder.overflows();
         let is_changed = merge.next_key_before(end).is_some() || row.garbage_from <= compacted;
-        if is_changed || lost_earlier_parts || merge.builder.is_small() {
+        if is_changed || lost_earlier_blocks || merge.builder.is_small() {
             merge.rewrite(old.view(number), row.garbage_from <= compacted);
             merge.add_new_keys(end);
             merge.builder.end_block();
@@ -91,7 +91,7 @@ struct Merge<'a, C: Iterator> {
 
 impl<'a, C: Iterator<Item = VersionRef<'a>>> Merge<'a, C> {
     /// Reuses or rewrites a block whose only key continues in the next block.
-    fn add_part(&mut self, old: BlockSlice<'a>, number: usize, continues: bool) {
+    fn add_overflow_block(&mut self, old: BlockSlice<'a>, number: usize, continues: bool) {
         let row = &old.rows[number];
         let key = &row.first_key[..];
         self.add_new_keys(Some(key));
@@ -99,8 +99,8 @@ impl<'a, C: Iterator<Item = VersionRef<'a>>> Merge<'a, C> {
         let end = old.view(number + 1).id(0).expect("verified");
         let is_changed = self.changes.peek().is_some_and(|it| it.key == key && it.id() < end);
         // The block is marked as a continuation, but all earlier blocks of its key were garbage.
-        let lost_earlier_parts = continues && !self.builder.has_next_part();
-        if is_changed || lost_earlier_parts || self.starts_with_garbage(view, 0, Some(end.0)) {
+        let lost_earlier_blocks = continues && !self.builder.overflows();
+        if is_changed || lost_earlier_blocks || self.starts_with_garbage(view, 0, Some(end.0)) {
             visit_entries(view.versions());
             self.add_key(key, view.key_versions(0), Some(end));
         } else {
@@ -111,7 +111,7 @@ impl<'a, C: Iterator<Item = VersionRef<'a>>> Merge<'a, C> {
     /// Adds the keys of a block, merged with the changes up to its last key.
     fn rewrite(&mut self, view: LoadedView<'a>, has_garbage: bool) {
         visit_entries(view.versions());
-        if self.builder.has_next_part() {
+        if self.builder.overflows() {
             return self.add_key(view.keys.key(0), view.key_versions(0), None);
         }
         let source = self.builder.source(view);

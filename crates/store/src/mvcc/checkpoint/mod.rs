@@ -85,8 +85,8 @@ const BLOCK_STEPS: usize = 4;
 ///
 /// - Every block matches its descriptor, and has no version above `latest`.
 /// - The blocks are in key order and do not overlap, except that a key with many versions spans
-///   consecutive blocks, its *parts*. A part has no other key.
-/// - A key is counted only in its last part, so the descriptors of its other parts have
+///   consecutive blocks, its *overflow blocks*, which have no other key.
+/// - A key is counted only in its last block, so the descriptors of its other blocks have
 ///   `keys == 0`. The checkpoint's final block therefore has `keys > 0`.
 /// - Every segment that a block refers to is in `segments`.
 /// - `loaded` has one element per descriptor, and `files` has every file of `contents`, and that of
@@ -303,7 +303,7 @@ impl Checkpoint {
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.
     pub fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
-        let view = self.view(self.part_at(self.block_of(key)?, at));
+        let view = self.view(self.block_at(self.block_of(key)?, at));
         view.at(view.keys.find(key).ok()?, at)
     }
 
@@ -318,7 +318,7 @@ impl Checkpoint {
 
     /// The version of `key` at exactly `id`; it may be a tombstone.
     pub fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
-        let mut number = self.part_at(self.block_of(key)?, id.0);
+        let mut number = self.block_at(self.block_of(key)?, id.0);
         loop {
             let view = self.view(number);
             let found = view.version_at(view.keys.find(key).ok()?, id);
@@ -365,7 +365,7 @@ impl Checkpoint {
             let newer_versions = view.versions() - view.versions_before((at.next(), 0));
             spend(steps, newer_versions / COMPARISONS_PER_STEP)?;
             // Two kinds of block can have a key before `range`: the first of `blocks`, and the last
-            // part of a key that begins in that first block.
+            // block of a key that begins in that first block.
             let may_precede = number == blocks.start || self.continues(number);
             let first = if may_precede { view.keys.lower_bound(&range.start) } else { 0 };
             let end = match &range.end {
@@ -468,7 +468,7 @@ impl Checkpoint {
             return 0..0;
         }
         let first = match self.block_of(&range.start) {
-            Some(last_part) => self.first_part(last_part),
+            Some(last) => self.first_block_of_key(last),
             None => 0,
         };
         let end = match range.end.as_deref() {
@@ -485,13 +485,13 @@ impl Checkpoint {
 
     /// If the only key of block `number` continues in the next block, returns the revision of its
     /// first version there.
-    pub(super) fn next_part_from(&self, number: usize) -> Option<Revision> {
+    pub(super) fn next_block_from(&self, number: usize) -> Option<Revision> {
         if self.blocks()[number].keys > 0 { None } else { Some(self.blocks()[number + 1].oldest) }
     }
 
     /// The block with the oldest versions of the first key of block `number`.
     #[inline]
-    fn first_part(&self, number: usize) -> usize {
+    fn first_block_of_key(&self, number: usize) -> usize {
         if !self.continues(number) {
             return number;
         }
@@ -501,7 +501,7 @@ impl Checkpoint {
 
     /// The block with the latest version of the first key of block `number`.
     #[inline]
-    fn last_part(&self, number: usize) -> usize {
+    fn last_block_of_key(&self, number: usize) -> usize {
         let rest = &self.blocks()[number..];
         if rest[0].keys > 0 {
             return number;
@@ -512,11 +512,11 @@ impl Checkpoint {
     /// Among block `last` and the earlier blocks of the same key, returns the only one that can
     /// hold the key's latest version at or before `at`.
     #[inline]
-    fn part_at(&self, last: usize, at: Revision) -> usize {
+    fn block_at(&self, last: usize, at: Revision) -> usize {
         if self.blocks()[last].oldest <= at {
             return last;
         }
-        let first = self.first_part(last);
+        let first = self.first_block_of_key(last);
         let begun = self.blocks()[first..last].partition_point(|row| row.oldest <= at);
         first + begun.saturating_sub(1)
     }

@@ -47,14 +47,14 @@ impl Contents {
     }
 
     /// The file and the byte range of each block and segment.
-    pub fn parts(&self) -> impl Iterator<Item = (FileId, Range<u64>)> {
-        let blocks = self.all_blocks().map(|row| (row.file_id(), row.part()));
-        blocks.chain(self.segments.iter().map(|row| (row.file_id(), row.part())))
+    pub fn file_ranges(&self) -> impl Iterator<Item = (FileId, Range<u64>)> {
+        let blocks = self.all_blocks().map(|row| (row.file_id(), row.file_range()));
+        blocks.chain(self.segments.iter().map(|row| (row.file_id(), row.file_range())))
     }
 
     /// The size of all blocks and segments.
     pub fn len_bytes(&self) -> u64 {
-        self.parts().map(|(_, part)| part.end - part.start).sum()
+        self.file_ranges().map(|(_, range)| range.end - range.start).sum()
     }
 }
 
@@ -96,7 +96,7 @@ impl<'a> CheckpointLoader<'a> {
     ) -> Result<CheckpointLoader<'a>, ReadError> {
         let mut files = BTreeMap::new();
         let mut lost = Vec::new();
-        for (file, range) in contents.parts() {
+        for (file, range) in contents.file_ranges() {
             if let Some(known) = previous.and_then(|checkpoint| checkpoint.files.get(&file)) {
                 files.entry(file).or_insert_with(|| Arc::clone(known));
                 continue;
@@ -147,7 +147,7 @@ impl<'a> CheckpointLoader<'a> {
     /// Reads and verifies a block, and returns the memory that it adds. Performs blocking I/O.
     pub fn load(&self, number: usize) -> Result<u64, ReadError> {
         let row = &self.contents.blocks[number];
-        let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.part())?;
+        let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.file_range())?;
         let checked = ValidArchive::check(bytes, row, self.at);
         let (archive, stored) = checked.map_err(|why| row.corruption(why))?;
         let view = archive.view(&[]);
@@ -284,7 +284,7 @@ impl<'a> CheckpointLoader<'a> {
         if is_complete && previous.is_some() {
             segments.retain(|_, segment| segment.live_values > 0);
             contents.segments.retain(|row| segments.contains_key(&row.number));
-            let needed: BTreeSet<FileId> = contents.parts().map(|(file, _)| file).collect();
+            let needed: BTreeSet<FileId> = contents.file_ranges().map(|(file, _)| file).collect();
             files.retain(|file, _| needed.contains(file));
             if let Some(delta) = contents.deltas.last_mut() {
                 delta.index_bytes = index_bytes;
@@ -345,26 +345,26 @@ impl<'a> CheckpointLoader<'a> {
 fn check_order(index: BlockSlice<'_>, numbers: Range<usize>) -> Result<(), Corruption> {
     for number in numbers {
         let row = &index.rows[number];
-        let has_next_part = row.keys == 0;
+        let overflows = row.keys == 0;
         let Some(next) = index.rows.get(number + 1) else {
-            if has_next_part {
+            if overflows {
                 return Err(row.corruption(CorruptionKind::OutOfOrder));
             }
             break;
         };
         let view = index.view(number);
-        let is_in_order = if has_next_part {
-            let part = index.view(number + 1);
+        let is_in_order = if overflows {
+            let following = index.view(number + 1);
             row.first_key == next.first_key
-                && part.keys.keys() == 1
-                && view.id(view.versions() - 1) < part.id(0)
+                && following.keys.keys() == 1
+                && view.id(view.versions() - 1) < following.id(0)
         } else {
             row.first_key < next.first_key
         };
         if !is_in_order {
             return Err(next.corruption(CorruptionKind::OutOfOrder));
         }
-        if !has_next_part && view.keys.last_key() >= &next.first_key[..] {
+        if !overflows && view.keys.last_key() >= &next.first_key[..] {
             return Err(row.corruption(CorruptionKind::Row));
         }
     }

@@ -201,13 +201,17 @@ impl OpenBlock {
     }
 
     /// Removes the first `count` keys, and returns them as a block that is not written yet.
-    pub(super) fn take(&mut self, count: usize, parts: Continuation) -> (BlockRef, LoadedBlock) {
+    pub(super) fn take(
+        &mut self,
+        count: usize,
+        continuation: Continuation,
+    ) -> (BlockRef, LoadedBlock) {
         let end = self.end_of(count);
         let versions = &self.versions[..end.versions_end as usize];
         let old = &self.old[..versions.len() - count];
         let old_heap_end = self.old_heap_end(old.len());
         let mut block = std::mem::take(&mut self.scratch);
-        let mut summary = self.fill(&mut block, count, parts);
+        let mut summary = self.fill(&mut block, count, continuation);
         for version in old {
             summary.stats.bytes += u64::from(version.place.len);
             if version.is_stored {
@@ -242,7 +246,11 @@ impl OpenBlock {
             stored: stored.into(),
             live_key_bytes: summary.live_key_bytes,
         };
-        let stats = if parts.next_from.is_some() { summary.stats.part() } else { summary.stats };
+        let stats = if continuation.next_from.is_some() {
+            summary.stats.without_key()
+        } else {
+            summary.stats
+        };
         let first_key: Bytes = loaded.bytes().slice_ref(loaded.view(&[]).keys.key(0));
         self.scratch = block;
         self.drain(count, old_heap_end);
@@ -251,7 +259,7 @@ impl OpenBlock {
 
     /// Sets the columns of `block`, except for `heap` and `order`, to the latest versions of the first `count`
     /// keys. The summary lacks the old versions' values, and the range of revisions.
-    fn fill(&self, block: &mut Block, count: usize, parts: Continuation) -> Summary {
+    fn fill(&self, block: &mut Block, count: usize, continuation: Continuation) -> Summary {
         let end = self.end_of(count);
         let skip = common_prefix_len(self.key(0), self.key(count - 1));
         block.places.clear();
@@ -271,7 +279,7 @@ impl OpenBlock {
             block.hints.push(hint(entry.key, skip));
             block.live[k / 64] |= u64::from(entry.is_live) << (k % 64);
             summary.add_key(&entry, versions.len());
-            let next = versions.get(1).map(|it| Revision(it.modified)).or(parts.next_from);
+            let next = versions.get(1).map(|it| Revision(it.modified)).or(continuation.next_from);
             if next.is_some() || !entry.is_live {
                 let starts_live = match versions {
                     [_] => entry.is_live,
@@ -288,8 +296,8 @@ impl OpenBlock {
         }
         block.tops = tops(&block.hints);
         block.skip = skip as u32;
-        block.has_next_part = parts.next_from.is_some();
-        block.continues = parts.continues;
+        block.overflows = continuation.next_from.is_some();
+        block.continues = continuation.continues;
         summary
     }
 

@@ -1,7 +1,6 @@
 //! Block descriptors, which are the rows of the checkpoint manifest.
 //!
-//! A key with many versions spans consecutive blocks, its *parts*. `BlockRef::part` is unrelated to
-//! these: it is a byte range.
+//! A key with many versions spans consecutive blocks, its overflow blocks.
 
 use std::ops::Range;
 
@@ -152,7 +151,7 @@ impl BlockRef {
     }
 
     /// The block's byte range in its file.
-    pub fn part(&self) -> Range<u64> {
+    pub fn file_range(&self) -> Range<u64> {
         self.offset..self.offset.saturating_add(self.len.into())
     }
 
@@ -247,7 +246,7 @@ impl BlockStats {
 
     /// The statistics for a block whose only key continues in the next block. The key is counted in
     /// its last block, so the key counts here are zero.
-    pub(in crate::mvcc) fn part(self) -> BlockStats {
+    pub(in crate::mvcc) fn without_key(self) -> BlockStats {
         BlockStats { keys: 0, live: 0, leased: 0, ..self }
     }
 
@@ -263,9 +262,9 @@ impl BlockStats {
     }
 
     /// Whether this matches the descriptor `row`. If the block's key spans several blocks
-    /// (`is_part`), `garbage_from` can depend on the other blocks and is not compared.
-    pub(super) fn matches_descriptor(&self, row: &BlockRef, is_part: bool) -> bool {
-        let garbage_from = if is_part { row.garbage_from } else { self.garbage_from };
+    /// (`is_overflow`), `garbage_from` can depend on the other blocks and is not compared.
+    pub(super) fn matches_descriptor(&self, row: &BlockRef, is_overflow: bool) -> bool {
+        let garbage_from = if is_overflow { row.garbage_from } else { self.garbage_from };
         let expected = BlockStats {
             keys: row.keys,
             live: row.live,

@@ -43,7 +43,7 @@ pub(in crate::mvcc) struct Segment {
     pub(in crate::mvcc) id: Option<SegmentId>,
     pub(in crate::mvcc) file: FileId,
     /// The segment's byte range in `file`.
-    pub(in crate::mvcc) part: Range<u64>,
+    pub(in crate::mvcc) file_range: Range<u64>,
     /// The bytes that are not garbage: the segment's ID, and each value that a block refers to,
     /// including the value's tag.
     pub(in crate::mvcc) live_bytes: u64,
@@ -53,7 +53,13 @@ pub(in crate::mvcc) struct Segment {
 impl Segment {
     pub(super) fn of(row: &SegmentRef) -> Segment {
         let live_bytes = if row.id.is_some() { SegmentId::BYTES as u64 } else { 0 };
-        Segment { id: row.id, file: row.file_id(), part: row.part(), live_bytes, live_values: 0 }
+        Segment {
+            id: row.id,
+            file: row.file_id(),
+            file_range: row.file_range(),
+            live_bytes,
+            live_values: 0,
+        }
     }
 
     pub(super) fn add_live(&mut self, used: SegmentUse) {
@@ -84,7 +90,7 @@ impl Segment {
     }
 
     pub(in crate::mvcc) fn len_bytes(&self) -> u64 {
-        self.part.end - self.part.start
+        self.file_range.end - self.file_range.start
     }
 }
 
@@ -210,7 +216,7 @@ impl ValueReader<'_> {
         let place = value.place;
         let segment = &self.checkpoint.segments[&place.segment];
         let value_end = segment.end_of(place);
-        let offset = segment.part.start.saturating_add(place.offset);
+        let offset = segment.file_range.start.saturating_add(place.offset);
         let corrupt = |why| Corruption { file: segment.file, offset, why };
         if value_end > segment.len_bytes() {
             return Err(corrupt(CorruptionKind::Truncated).into());
@@ -233,7 +239,7 @@ impl ValueReader<'_> {
                 let end = value_end.max(readahead_end).max(expected_end).min(segment.len_bytes());
                 let handle = &*self.checkpoint.files[&segment.file];
                 let read =
-                    |end| files::read(handle, segment.file, offset..segment.part.start + end);
+                    |end| files::read(handle, segment.file, offset..segment.file_range.start + end);
                 let bytes = match read(end) {
                     // The bad sector may be in the readahead, so retry with only this value.
                     Err(ReadError::Corrupt(_)) if end > value_end => read(value_end),
@@ -274,8 +280,12 @@ impl Checkpoint {
 
     /// The file and the byte range of a value, excluding its tag.
     pub fn locate(&self, place: Place) -> (FileId, Range<u64>) {
-        let Segment { file, part, .. } = &self.segments[&place.segment];
-        (*file, part.start.saturating_add(place.offset)..part.start.saturating_add(place.end()))
+        let Segment { file, file_range, .. } = &self.segments[&place.segment];
+        (
+            *file,
+            file_range.start.saturating_add(place.offset)
+                ..file_range.start.saturating_add(place.end()),
+        )
     }
 
     /// Reads the bytes `part` of the value at `place`. The caller must verify them.
@@ -294,9 +304,10 @@ impl Checkpoint {
         file: &'a [u8],
         value: &StoredValue,
     ) -> Result<&'a [u8], Corruption> {
-        let (name, part) = self.locate(value.place);
-        let stored = file.get(part.start as usize..).unwrap_or_default();
-        let corrupt = Corruption { file: name, offset: part.start, why: CorruptionKind::Checksum };
+        let (name, file_range) = self.locate(value.place);
+        let stored = file.get(file_range.start as usize..).unwrap_or_default();
+        let corrupt =
+            Corruption { file: name, offset: file_range.start, why: CorruptionKind::Checksum };
         self.segments[&value.place.segment].verify(value, stored).ok_or(corrupt)
     }
 
@@ -304,9 +315,9 @@ impl Checkpoint {
     pub(in crate::mvcc) fn read_file(
         &self,
         file: FileId,
-        part: Range<u64>,
+        range: Range<u64>,
     ) -> Result<Bytes, ReadError> {
-        files::read(&*self.files[&file], file, part)
+        files::read(&*self.files[&file], file, range)
     }
 
     /// Visits the stored values of these `blocks` that are in the segments that `is_wanted` selects.
@@ -329,7 +340,7 @@ impl Checkpoint {
                 let next = if v + 1 < view.first(k + 1) {
                     view.id(v + 1).map(|(revision, _)| revision)
                 } else {
-                    self.next_part_from(block)
+                    self.next_block_from(block)
                 };
                 let at = VersionAt { block: block as u32, k: k as u32, v: v as u32 };
                 let value = version.stored().expect("it is in a segment");

@@ -233,7 +233,7 @@ fn small_values_with_the_same_crc_cannot_change_places_in_their_block() {
     member.checkpoint();
     let row = member.built().blocks()[0].clone();
     let mut block =
-        member.built().read_file(row.file_id(), row.part()).expect("in memory").to_vec();
+        member.built().read_file(row.file_id(), row.file_range()).expect("in memory").to_vec();
     assert!(row.matches(&block));
     let at = block.windows(96).position(|it| it == value(1)).expect("in the block");
     block[at..at + 96].copy_from_slice(&value(2));

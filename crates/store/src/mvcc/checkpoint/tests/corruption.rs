@@ -20,7 +20,7 @@ fn sample(seed: u64, revisions: i64, keys: usize) -> (Model, Revision) {
 }
 
 /// A checkpoint in which no key spans multiple blocks, and its revision.
-fn without_parts() -> (Vec<BlockRef>, Vec<u8>, Revision) {
+fn without_overflow_blocks() -> (Vec<BlockRef>, Vec<u8>, Revision) {
     let (model, at) = sample(2, 200, 100);
     let (rows, bytes) = blocks(&model, 3_000);
     assert!(rows.len() > 3 && rows.iter().all(|row| row.keys > 0));
@@ -213,8 +213,8 @@ fn misplaced_and_missing_blocks_are_rejected() {
     );
 
     // A multi-block key without its last block.
-    let part = rows.iter().position(|row| row.keys == 0).expect("a key in several blocks");
-    let wrong = rows[..=part].to_vec();
+    let overflow = rows.iter().position(|row| row.keys == 0).expect("a key in several blocks");
+    let wrong = rows[..=overflow].to_vec();
     assert_eq!(
         open(at, wrong, bytes.clone()).map_err(|c| c.why).err(),
         Some(CorruptionKind::OutOfOrder)
@@ -259,7 +259,7 @@ fn a_wrong_descriptor_is_detected() {
         |row| row.first_key = [&row.first_key[..], &[0]].concat().into(),
         |row| row.first_key.truncate(row.first_key.len() - 1),
     ];
-    let (rows, bytes, at) = without_parts();
+    let (rows, bytes, at) = without_overflow_blocks();
     for mutate in mutations {
         let mut rows = rows.clone();
         mutate(&mut rows[1]);

@@ -15,7 +15,7 @@ struct World {
     compacted: Revision,
     keys: usize,
     reused: usize,
-    parts: usize,
+    overflows: usize,
     deltas: usize,
 }
 
@@ -44,7 +44,7 @@ impl World {
         let checkpoint = self.checkpoints.build(self.revision, &layers, self.compacted);
         let file = self.checkpoints.disk.checkpoint;
         self.reused += checkpoint.blocks().iter().filter(|row| row.file != file).count();
-        self.parts += checkpoint.blocks().iter().filter(|row| row.keys == 0).count();
+        self.overflows += checkpoint.blocks().iter().filter(|row| row.keys == 0).count();
         self.deltas += checkpoint.contents().deltas.len();
         self.check_totals();
     }
@@ -101,7 +101,8 @@ impl World {
         let counted = checkpoint.segments.iter().map(|(number, it)| (*number, it.live_bytes));
         assert!(counted.eq(live_bytes), "garbage is counted, and a dead segment is dropped");
         for segment in &checkpoint.contents().segments {
-            let bytes = checkpoint.read_file(segment.file_id(), segment.part()).expect("intact");
+            let bytes =
+                checkpoint.read_file(segment.file_id(), segment.file_range()).expect("intact");
             assert_eq!(crc32c::crc32c(&bytes), segment.crc);
         }
     }
@@ -175,7 +176,7 @@ fn run(seed: u64, keys: usize, block_bytes: usize, checkpoints: usize, writes: u
         compacted: Revision::ZERO,
         keys,
         reused: 0,
-        parts: 0,
+        overflows: 0,
         deltas: 0,
     };
     for _ in 0..checkpoints {
@@ -193,11 +194,11 @@ fn run(seed: u64, keys: usize, block_bytes: usize, checkpoints: usize, writes: u
 
 #[test]
 fn incremental_checkpoints_of_few_keys_with_long_histories() {
-    let mut parts = 0;
+    let mut overflows = 0;
     for seed in 0..30 {
-        parts += run(seed, 12, [1, 200, 500][seed as usize % 3], 12, 80).parts;
+        overflows += run(seed, 12, [1, 200, 500][seed as usize % 3], 12, 80).overflows;
     }
-    assert!(parts > 100, "some keys need several blocks");
+    assert!(overflows > 100, "some keys need several blocks");
 }
 
 #[test]
