@@ -1,8 +1,9 @@
 //! Measures the CPU work of a request as it runs, so that the request pauses when it has used one
 //! turn's budget, and fails when it exceeds its total budget. The meter is then *exhausted*.
 //!
-//! Budgets are given in *keys*: the time to visit one key, about 100 ns. Internally a meter counts
-//! bytes, so that it can charge less than a key. One key equals `BYTES_PER_KEY` bytes.
+//! The unit of work is the *key visit*: the time to read one key, about 100 ns. Names abbreviate it
+//! to `keys` or `visits`. Internally a meter counts bytes, so that it can charge less than a key
+//! visit, which equals `BYTES_PER_KEY` bytes.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -13,8 +14,22 @@ pub const BYTES_PER_KEY: usize = 1024;
 /// The fixed cost of comparing two rows or keys. Their common prefix is charged in addition.
 pub const COMPARISON_BYTES: usize = 128;
 
-/// The work of finding the ends of a range, in keys.
+/// Checking whether this many keys are in a range costs about one key visit.
+pub(crate) const COMPARISONS_PER_VISIT: usize = 4;
+
+/// The work of finding the ends of a range, in key visits.
 const SEEK_KEYS: usize = 4;
+
+/// Deducts `cost` from the key visits that a count has left. If they do not suffice, sets them to
+/// zero and returns `None`.
+pub(crate) fn spend(visits: &mut usize, cost: usize) -> Option<()> {
+    if cost > *visits {
+        *visits = 0;
+        return None;
+    }
+    *visits -= cost;
+    Some(())
+}
 
 /// Counts the work of one request. Once the meter is exhausted, the functions that charge it return
 /// early with an incomplete result, which the caller must discard.
@@ -52,7 +67,7 @@ impl Meter {
         self.used_bytes.get() > self.bytes_max
     }
 
-    /// The work so far, in keys.
+    /// The work so far, in key visits.
     pub fn used(&self) -> usize {
         self.used_bytes.get().div_ceil(BYTES_PER_KEY)
     }
@@ -84,9 +99,9 @@ impl Meter {
         self.keys(if range.as_single().is_some() { 1 } else { SEEK_KEYS })
     }
 
-    /// Whether a step that cannot be interrupted, such as a sort, may start. `bytes` is its
-    /// worst-case cost. The worst case is rare, so the step is admitted if `bytes` is at most twice
-    /// the total budget. An admitted step is not charged here. A rejected step exhausts the meter.
+    /// Whether work that cannot be interrupted, such as a sort, may start. `bytes` is its
+    /// worst-case cost. The worst case is rare, so the work is admitted if `bytes` is at most twice
+    /// the total budget. Admitted work is not charged here. Rejected work exhausts the meter.
     pub fn admits(&self, bytes: usize) -> bool {
         if bytes / 2 > self.bytes_max {
             self.bytes(bytes);

@@ -1,9 +1,9 @@
 //! The types for reading a range that is too large for one step.
 //!
-//! A *step* is one uninterrupted read on a core, bounded by [`ReadLimits`]. A larger range is read
-//! in *slices*: a series of requests that take one step each. All slices read at one revision,
-//! which is *pinned* so that garbage collection keeps its versions. Each slice returns the key at
-//! which the next one starts. A *row* is one `KeyValue`.
+//! [`ReadLimits`] bounds what a core reads in one step, that is, without interruption. A larger
+//! range is read in *slices*: a series of requests that take one step each. All slices read at one
+//! revision, which is *pinned* so that garbage collection keeps its versions. Each slice returns
+//! the key at which the next one starts. A *row* is one `KeyValue`.
 
 use std::ops::Range;
 use std::sync::Arc;

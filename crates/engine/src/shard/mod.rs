@@ -90,7 +90,7 @@ impl Shard {
         self.store.compact(at);
     }
 
-    /// Collects garbage below `upto` for about `budget` steps; see [`Store::collect`]. Returns
+    /// Collects garbage below `upto` in about `budget` versions; see [`Store::collect`]. Returns
     /// whether more remains.
     pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
         self.store.collect(upto, budget)

@@ -18,10 +18,10 @@ use crate::mvcc::Store;
 use crate::probe::visit_entries;
 use crate::types::{KeyRange, LeaseId};
 
-/// The budget of one call to [`AttachedKeys::share`], in steps. Visiting a key costs one step.
+/// The budget of one call to [`AttachedKeys::share`], in [key visits](crate::work).
 /// Looking up a long key in the checkpoint costs another `max(256, length / 256)`. A call thus
 /// looks up at most 16 long keys, or about 1 MiB of keys.
-const SHARE_STEPS: usize = 4096;
+const SHARE_VISITS: usize = 4096;
 
 /// What a key takes in both trees, and for its reference count.
 const ENTRY_BYTES: usize = 96;
@@ -225,16 +225,16 @@ impl AttachedKeys {
     /// key's own copy, or its reference to a block of the previous checkpoint.
     pub fn share(&mut self, copied_bytes_max: usize, find: impl Fn(&[u8]) -> Option<Bytes>) {
         let Some(from) = self.unshared.take() else { return };
-        let mut steps = 0;
+        let mut visits = 0;
         let mut shared = Vec::new();
         for (key, &lease) in self.own.leases.range(from..) {
-            if steps >= SHARE_STEPS {
+            if visits >= SHARE_VISITS {
                 self.unshared = Some(key.clone());
                 break;
             }
-            steps += 1;
+            visits += 1;
             if key.len() > copied_bytes_max {
-                steps += 256.max(key.len() / BYTES_PER_ENTRY);
+                visits += 256.max(key.len() / BYTES_PER_ENTRY);
                 if let Some(bytes) = find(key) {
                     shared.push((AttachedKey::shared(bytes), lease));
                 }

@@ -30,8 +30,8 @@ impl Store {
         self.compacted = self.compacted.max(at);
     }
 
-    /// Collects garbage for about `budget` steps, and returns whether more remains. A step visits
-    /// or removes one version, and takes at most a microsecond.
+    /// Collects garbage, and returns whether more remains. Visits or removes about `budget`
+    /// versions, each of which takes at most a microsecond.
     ///
     /// The collection bound rises to `upto`, capped at the last compaction. All versions at exactly
     /// the bound are kept, including tombstones, because a watch may start there. Of a key's

@@ -45,7 +45,6 @@ mod scan;
 mod sealed;
 mod search;
 mod slots;
-mod step_budget;
 mod stored_value;
 mod tallies;
 #[cfg(test)]

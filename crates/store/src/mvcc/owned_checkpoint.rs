@@ -128,16 +128,21 @@ impl OwnedCheckpoint {
         self.subranges(range).into_iter().map(live).sum()
     }
 
-    /// The number of keys in `range` that are live at `at`, or `None` if the budget `steps` runs
-    /// out (see `step_budget.rs`). O(blocks in the range + their versions above `at`).
-    pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
+    /// The number of keys in `range` that are live at `at`, or `None` if the budget `visits` runs
+    /// out. O(blocks in the range + their versions above `at`).
+    pub(super) fn live_at(
+        &self,
+        range: &KeyRange,
+        at: Revision,
+        visits: &mut usize,
+    ) -> Option<i64> {
         let Some(checkpoint) = &self.checkpoint else { return Some(0) };
         if !checkpoint.is_newer_than(at) {
             return Some(self.live(range));
         }
         let mut live = self.live(range);
         for subrange in self.subranges(range) {
-            live -= checkpoint.change_since(&subrange, at, steps)?;
+            live -= checkpoint.change_since(&subrange, at, visits)?;
         }
         Some(live)
     }

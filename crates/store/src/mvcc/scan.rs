@@ -11,19 +11,18 @@
 //! skip to the candidate.
 
 use super::merge::LayerMerge;
-use super::step_budget::spend;
 use super::{Store, VersionRef};
 use crate::types::{KeyRange, Revision};
-use crate::work::BYTES_PER_KEY;
+use crate::work::{BYTES_PER_KEY, spend};
 
 /// A scan bisects after this many dead keys in a row, because examining them takes about as
 /// long as a bisection. The limit is lower in unit tests, which have few keys.
 const DEAD_KEYS_MAX: usize = if cfg!(test) { 4 } else { 512 };
 
-/// The fixed cost of each count in a bisection, in *steps*. A step is the cost of examining one
-/// key, which is also the unit of a scan's `keys_left`. A count at an old revision must also undo
-/// the later creations and deletions, which costs further steps.
-const COUNT_STEPS: usize = 8;
+/// The fixed cost of each count in a bisection, in key visits, which are also the unit of a scan's
+/// `keys_left`. A count at an old revision must also undo the later creations and deletions, which
+/// costs further visits.
+const COUNT_VISITS: usize = 8;
 
 impl Store {
     /// Like [`Store::scan_some`], and deducts the examined keys from `keys_left`. A long key counts
@@ -108,10 +107,10 @@ impl Store {
                 // Counts at an old revision can be costly. The bisection gets half of the remaining
                 // budget. If it uses that up, this scan does not bisect again.
                 let allowed = *keys_left / 2;
-                let mut steps = allowed;
-                let start = self.skip_dead(keys.next_key()?, range, at, &mut steps);
-                *keys_left -= allowed - steps;
-                may_skip = steps > 0;
+                let mut visits = allowed;
+                let start = self.skip_dead(keys.next_key()?, range, at, &mut visits);
+                *keys_left -= allowed - visits;
+                may_skip = visits > 0;
                 keys = LayerMerge::starting_at(self, range, start, at >= self.highest);
             }
         }
@@ -119,25 +118,25 @@ impl Store {
 
     /// Finds where a scan can resume after the run of dead keys that starts at `from`. Returns the
     /// first key of `range` from there on that is live at `at`, or the last key of `range` if there
-    /// is none. If `steps` run out, it may return an earlier key, but it never skips a live one.
+    /// is none. If `visits` run out, it may return an earlier key, but it never skips a live one.
     fn skip_dead<'a>(
         &'a self,
         from: &'a [u8],
         range: &KeyRange,
         at: Revision,
-        steps: &mut usize,
+        visits: &mut usize,
     ) -> &'a [u8] {
         let mut start = from;
         let mut can_skip_to = |key: &'a [u8]| {
             if key <= start {
                 return true;
             }
-            let cost = COUNT_STEPS * (1 + (start.len() + key.len()) / BYTES_PER_KEY);
-            if !range.contains(key) || spend(steps, cost).is_none() {
+            let cost = COUNT_VISITS * (1 + (start.len() + key.len()) / BYTES_PER_KEY);
+            if !range.contains(key) || spend(visits, cost).is_none() {
                 return false;
             }
             let skipped = KeyRange { start: start.to_vec(), end: Some(key.to_vec()) };
-            let is_dead = self.live_at(&skipped, at, steps) == Some(0);
+            let is_dead = self.live_at(&skipped, at, visits) == Some(0);
             if is_dead {
                 start = key;
             }

@@ -41,18 +41,18 @@ impl SealedLayer {
         SealedLayer { layer, is_own, garbage_bytes: 0, next_measured: VersionId::default() }
     }
 
-    /// Measures the garbage that the versions up to `upto` leave, and deducts a step for each.
-    /// Returns whether the steps have run out first.
-    fn measure_garbage(&mut self, upto: Revision, steps: &mut usize) -> bool {
+    /// Measures the garbage that the versions up to `upto` leave, and deducts a key visit for each.
+    /// Returns whether the visits have run out first.
+    fn measure_garbage(&mut self, upto: Revision, visits: &mut usize) -> bool {
         for (id, slot) in self.layer.revisions.from(self.next_measured) {
             let (revision, sub) = id;
             if revision > upto {
                 break;
             }
-            if *steps == 0 {
+            if *visits == 0 {
                 return true;
             }
-            *steps -= 1;
+            *visits -= 1;
             self.garbage_bytes += self.layer.garbage_left_by(id, slot);
             self.next_measured = (revision, sub + 1);
         }
@@ -126,16 +126,16 @@ impl Store {
         self.check_invariants();
     }
 
-    /// Measures the garbage in this store's sealed layers for at most `steps` versions, and returns
-    /// whether more remain. Only a checkpoint can remove that garbage, and the next one may be far
-    /// off, but it must stop counting toward the quota now. A frozen layer is about to be replaced,
-    /// and is not worth the work.
-    pub(super) fn measure_sealed_garbage(&mut self, mut steps: usize) -> bool {
+    /// Measures the garbage in this store's sealed layers for at most `visits` versions, and
+    /// returns whether more remain. Only a checkpoint can remove that garbage, and the next one may
+    /// be far off, but it must stop counting toward the quota now. A frozen layer is about to be
+    /// replaced, and is not worth the work.
+    pub(super) fn measure_sealed_garbage(&mut self, mut visits: usize) -> bool {
         let upto = self.collected();
         for index in 0..self.sealed.len() {
             let sealed = &self.sealed[index];
             let is_measured = sealed.is_own && !self.is_frozen(&sealed.layer);
-            if is_measured && self.sealed[index].measure_garbage(upto, &mut steps) {
+            if is_measured && self.sealed[index].measure_garbage(upto, &mut visits) {
                 return true;
             }
         }

@@ -14,8 +14,7 @@
 //!
 //! A *visit* is one pass in one shard. It pauses when it has done a turn's [work](crate::work), and
 //! continues in the next turn. It also pauses at a row whose value must first be [read from the
-//! disk](Store::read_value). A *step* of a visit either begins the next compare or operation, or
-//! continues the current one.
+//! disk](Store::read_value).
 //!
 //! A *range operation* is a `RequestRange`, even one of a single key. A deletion is not one.
 
@@ -253,7 +252,8 @@ impl TxnReads {
         }
     }
 
-    /// Takes one step of the first pass. Returns whether the visit is done.
+    /// First pass: begins the next compare, or continues the current one. Returns whether the visit
+    /// is done.
     fn compare(&mut self, store: &Store, visit: &mut Visit, meter: &Meter) -> bool {
         let work_keys = self.work_keys + meter.used();
         if visit.unread.is_empty() {
@@ -297,7 +297,8 @@ impl TxnReads {
         self.state.limits.turn_work_keys / PREFETCH_DIVISOR
     }
 
-    /// Takes one step of the second pass. Returns whether the visit is done.
+    /// Second pass: begins the next operation, or continues the current one. Returns whether the
+    /// visit is done.
     fn read(&mut self, store: &Store, visit: &mut Visit, meter: &Meter) -> bool {
         if visit.uncounted.is_empty() && visit.unread.is_empty() {
             if visit.begun == self.reads.len() {

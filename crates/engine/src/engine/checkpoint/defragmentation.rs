@@ -1,10 +1,10 @@
-//! Defragmentation: a series of checkpoints, called *steps*, that continues until the files have
+//! Defragmentation: a series of checkpoints, called *passes*, that continues until the files have
 //! almost no garbage. A file is *fragmented* if it has more than about 3 % of garbage, or is in an
-//! outdated format. A step *empties* such a file by copying its live data to a new file. Each file
+//! outdated format. A pass *empties* such a file by copying its live data to a new file. Each file
 //! has the number of the checkpoint that wrote it. For example:
 //!
 //! ```text
-//! step           effect
+//! pass           effect
 //! checkpoint 7   applies the compactions so far, which reveals how much garbage each file has
 //! checkpoint 8   empties as many of the files numbered up to 7 as the free disk space allows
 //! …
@@ -13,7 +13,7 @@
 //! ```
 //!
 //! The files that one checkpoint replaces are deleted before the next checkpoint is built. The last
-//! step replaces none of the files being defragmented, so their space is already free when the
+//! pass replaces none of the files being defragmented, so their space is already free when the
 //! clients get their replies.
 
 use cored_store::mvcc::checkpoint::Checkpoint;
@@ -25,25 +25,25 @@ use crate::request::DefragmentResult;
 pub struct Defragmentation {
     pub clients: Vec<Origin>,
     stage: Stage,
-    /// Whether the latest step had work to do: whether a file numbered up to the value in
-    /// `Stage::Through` was fragmented when that step began.
+    /// Whether the latest pass had work to do: whether a file numbered up to the value in
+    /// `Stage::Through` was fragmented when that pass began.
     was_fragmented: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Stage {
-    /// No step has begun. A checkpoint that is in progress does not count as a step, because it was
+    /// No pass has begun. A checkpoint that is in progress does not count as a pass, because it was
     /// frozen before the request.
     #[default]
     Requested,
     /// The first checkpoint is in progress, and reveals the garbage.
     First,
-    /// The further steps empty the fragmented files that are numbered up to this value.
+    /// The further passes empty the fragmented files that are numbered up to this value.
     Through(u64),
 }
 
 impl Defragmentation {
-    /// Adds a waiting client and restarts from the first step, because the client may have
+    /// Adds a waiting client and restarts from the first pass, because the client may have
     /// compacted since the defragmentation began.
     pub fn add_client(&mut self, origin: Origin) {
         self.clients.push(origin);
@@ -51,8 +51,8 @@ impl Defragmentation {
     }
 
     /// Called when a checkpoint is frozen. That checkpoint will defragment the files numbered up to
-    /// the returned value. For the first step, the value is `u64::MAX`, which means all files.
-    pub fn begin_step(&mut self) -> u64 {
+    /// the returned value. For the first pass, the value is `u64::MAX`, which means all files.
+    pub fn begin_pass(&mut self) -> u64 {
         match self.stage {
             Stage::Through(number) => number,
             Stage::Requested | Stage::First => {
@@ -64,13 +64,13 @@ impl Defragmentation {
 
     /// Called when `built` replaces `previous`. Returns the result, or `None` if the
     /// defragmentation continues. Either checkpoint may be *partial*: an intermediate result of a
-    /// build, which then continues. Only a complete checkpoint ends a step.
-    pub fn end_step(
+    /// build, which then continues. Only a complete checkpoint ends a pass.
+    pub fn end_pass(
         &mut self,
         previous: Option<&Checkpoint>,
         built: &Checkpoint,
     ) -> Option<DefragmentResult> {
-        // A complete `previous` is the checkpoint with which this step began.
+        // A complete `previous` is the checkpoint with which this pass began.
         if let Some(previous) = previous
             && !previous.is_partial()
         {
@@ -91,12 +91,12 @@ impl Defragmentation {
         let has_removed = old_files.any(|file| {
             (is_first || file.checkpoint <= through) && !built.files().contains_key(file)
         });
-        // If a file was removed, another step follows, so that the file is deleted before the
-        // clients get their replies. The first step defragments all files, so any file counts.
+        // If a file was removed, another pass follows, so that the file is deleted before the
+        // clients get their replies. The first pass defragments all files, so any file counts.
         if has_removed || (is_first && built.is_fragmented(through)) {
             return None;
         }
-        // This step removed no file numbered up to `through`. If such a file was fragmented, there
+        // This pass removed no file numbered up to `through`. If such a file was fragmented, there
         // was no room to empty it. Garbage that only `built` has revealed comes from writes after
         // the request, and does not count.
         if self.was_fragmented {

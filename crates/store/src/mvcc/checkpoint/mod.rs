@@ -63,17 +63,16 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 
 use super::search::{common_prefix_len, hint, partition_point};
-use super::step_budget::{COMPARISONS_PER_STEP, spend};
 use super::version::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
+use crate::work::{COMPARISONS_PER_VISIT, spend};
 use block::VERSION_COST;
 use loaded::{LoadedBlock, LoadedView};
 use steps::Partial;
 use values::{Faults, Segment};
 
-/// The cost of opening a block in `change_since`. The unit is a step of `step_budget`, the cost of
-/// reading one key. It is unrelated to the module `steps`.
-const BLOCK_STEPS: usize = 4;
+/// The cost of opening a block in `change_since`, in [key visits](crate::work).
+const BLOCK_VISITS: usize = 4;
 
 /// An immutable copy of all keys with their versions up to one revision.
 ///
@@ -343,12 +342,12 @@ impl Checkpoint {
     }
 
     /// The net change in live keys in `range` caused by the versions above `at`, or `None` if the
-    /// budget `steps` runs out.
+    /// budget `visits` runs out.
     pub(super) fn change_since(
         &self,
         range: &KeyRange,
         at: Revision,
-        steps: &mut usize,
+        visits: &mut usize,
     ) -> Option<i64> {
         let is_live = |version: Option<VersionRef<'_>>| version.is_some_and(|v| !v.is_tombstone());
         let mut change = 0;
@@ -360,10 +359,10 @@ impl Checkpoint {
             if row.latest <= at || row.keys == 0 {
                 continue;
             }
-            spend(steps, BLOCK_STEPS)?;
+            spend(visits, BLOCK_VISITS)?;
             let view = self.view(number);
             let newer_versions = view.versions() - view.versions_before((at.next(), 0));
-            spend(steps, newer_versions / COMPARISONS_PER_STEP)?;
+            spend(visits, newer_versions / COMPARISONS_PER_VISIT)?;
             // Two kinds of block can have a key before `range`: the first of `blocks`, and the last
             // block of a key that begins in that first block.
             let may_precede = number == blocks.start || self.continues(number);
@@ -373,7 +372,7 @@ impl Checkpoint {
                 _ => view.keys.keys(),
             };
             for k in view.keys_changed_since(first..end, at) {
-                spend(steps, 1)?;
+                spend(visits, 1)?;
                 let before = if self.continues(number) {
                     self.get_at(view.keys.key(k), at)
                 } else {

@@ -176,7 +176,7 @@ fn without_cleaning_nothing_is_copied_but_dead_segments_are_dropped() {
 }
 
 #[test]
-fn defragmenting_needs_room_for_one_segment_and_every_step_frees_some() {
+fn defragmenting_needs_room_for_one_segment_and_every_pass_frees_some() {
     let mut member = Member::new(0, 0..200);
     member.checkpoint();
     member.put((0..200).step_by(2));

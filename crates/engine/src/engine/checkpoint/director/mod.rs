@@ -233,7 +233,7 @@ impl CheckpointDirector {
             leases: core.control.leases.clone(),
             layers: Vec::new(),
             checkpoint: self.latest.clone(),
-            defragments_through: self.defragmentation.as_mut().map(Defragmentation::begin_step),
+            defragments_through: self.defragmentation.as_mut().map(Defragmentation::begin_pass),
             threads: core.order.activity().build_threads(),
         };
         self.properties.has_older_formats = core.control.version.downgrade == Downgrade::Written;
@@ -347,7 +347,7 @@ impl CheckpointDirector {
         self.policy.set_latest(&checkpoint);
         assert!(self.finished_defragmentation.is_none(), "a defragmentation got no response");
         if let Some(mut defragmentation) = self.defragmentation.take() {
-            match defragmentation.end_step(previous.as_deref(), &checkpoint) {
+            match defragmentation.end_pass(previous.as_deref(), &checkpoint) {
                 Some(result) => self.finished_defragmentation = Some((defragmentation, result)),
                 None => self.defragmentation = Some(defragmentation),
             }
