@@ -87,7 +87,7 @@ pub const CLUSTER: &[Mutant] = &[
         name: "a copy reuses a segment by its number alone",
         rule: "R16",
         file: "crates/disk/src/checkpoints/transfer/request.rs",
-        replace: "SegmentCopy { number: row.number, id: row.id, len, crc }",
-        with: "SegmentCopy { number: row.number, id: SegmentId::decode(1), len: 0, crc: crc & 0 }",
+        replace: "SegmentCopy { number: descriptor.number, id: descriptor.id, len, crc }",
+        with: "SegmentCopy { number: descriptor.number, id: SegmentId::decode(1), len: 0, crc: crc & 0 }",
     },
 ];

@@ -124,26 +124,26 @@ impl Snapshot {
     /// Only the sink causes [`Error::Io`].
     pub fn copy_to(&self, sink: &mut impl Sink<Error = io::Error>) -> Result<Contents, Error> {
         let mut contents = self.checkpoint.contents().clone();
-        for row in &mut contents.segments {
-            let mut part = FilePart::segment(row);
-            sink.append(row.number, &[])?;
+        for descriptor in &mut contents.segments {
+            let mut part = FilePart::segment(descriptor);
+            sink.append(descriptor.number, &[])?;
             while let Some(chunk) = part.next(&self.checkpoint)? {
-                sink.append(row.number, &chunk)?;
+                sink.append(descriptor.number, &chunk)?;
             }
             let stored = sink.end_segment()?;
-            row.file = stored.file;
-            row.offset = stored.offset;
+            descriptor.file = stored.file;
+            descriptor.offset = stored.offset;
         }
         self.checkpoint.check_values()?;
         // Loading does not verify these sizes, and a false one could keep the member from starting.
         for delta in &mut contents.deltas {
             delta.index_bytes = delta.index_bytes.min(self.checkpoint.index_bytes());
         }
-        for row in contents.all_blocks_mut() {
-            let block = FilePart::block(row).next(&self.checkpoint)?.unwrap_or_default();
+        for descriptor in contents.all_blocks_mut() {
+            let block = FilePart::block(descriptor).next(&self.checkpoint)?.unwrap_or_default();
             let stored = sink.block(&block)?;
-            row.file = stored.file;
-            row.offset = stored.offset;
+            descriptor.file = stored.file;
+            descriptor.offset = stored.offset;
         }
         Ok(contents)
     }

@@ -516,9 +516,10 @@ impl Checkpoints {
         let checkpoint = self.load_step(manifest, previous)?;
         let mut pace = self.pace();
         let segments = checkpoint.contents().segments.iter();
-        let new: Vec<_> = segments.filter(|row| row.file == manifest.number).collect();
-        for (done, row) in new.iter().enumerate() {
-            FilePart::segment(row)
+        let new: Vec<_> =
+            segments.filter(|descriptor| descriptor.file == manifest.number).collect();
+        for (done, descriptor) in new.iter().enumerate() {
+            FilePart::segment(descriptor)
                 .check(&checkpoint, &mut || pace.pause((75 + 25 * done / new.len()) as u8))?;
         }
         Ok(checkpoint)

@@ -36,15 +36,15 @@ impl FilePart {
         FilePart { file, bytes, expected_crc, expected_hash: None, read_bytes: 0, crc: 0 }
     }
 
-    pub fn block(row: &BlockRef) -> FilePart {
+    pub fn block(descriptor: &BlockRef) -> FilePart {
         FilePart {
-            expected_hash: Some(row.hash),
-            ..FilePart::new(row.file_id(), row.file_range(), row.crc)
+            expected_hash: Some(descriptor.hash),
+            ..FilePart::new(descriptor.file_id(), descriptor.file_range(), descriptor.crc)
         }
     }
 
-    pub fn segment(row: &SegmentRef) -> FilePart {
-        FilePart::new(row.file_id(), row.file_range(), row.crc)
+    pub fn segment(descriptor: &SegmentRef) -> FilePart {
+        FilePart::new(descriptor.file_id(), descriptor.file_range(), descriptor.crc)
     }
 
     /// Verifies all blocks and segments.
@@ -140,7 +140,8 @@ impl FilePartStream {
         checkpoint: Arc<Checkpoint>,
         is_wanted: impl Fn(&SegmentRef) -> bool,
     ) -> FilePartStream {
-        let segments = checkpoint.contents().segments.iter().filter(|row| is_wanted(row));
+        let segments =
+            checkpoint.contents().segments.iter().filter(|descriptor| is_wanted(descriptor));
         let parts = checkpoint
             .contents()
             .all_blocks()

@@ -1,4 +1,4 @@
-//! Loads the rows of several keys into the CPU's cache, before they are looked up one by one.
+//! Loads the versions of several keys into the CPU's cache, before they are looked up one by one.
 //!
 //! A lookup in a large store has up to five cache misses in the checkpoint, and three in each layer.
 //! Each address depends on the previous load, so they take a third of a put's time on its core. The

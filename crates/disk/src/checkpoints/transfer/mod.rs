@@ -158,8 +158,11 @@ impl Checkpoints {
         if let Some(checkpoint) = self.checkpoint() {
             let faulty = checkpoint.faulty_files();
             let segments = &checkpoint.contents().segments;
-            let intact = segments.iter().filter(|row| !faulty.contains(&row.file_id()));
-            files.extend(intact.map(|row| (SegmentCopy::of(row), row.file_id())));
+            let intact =
+                segments.iter().filter(|descriptor| !faulty.contains(&descriptor.file_id()));
+            files.extend(
+                intact.map(|descriptor| (SegmentCopy::of(descriptor), descriptor.file_id())),
+            );
         }
         files.retain(|segment, _| segment.id.is_some());
         files
@@ -263,9 +266,9 @@ impl Checkpoints {
         let mut manifest = Manifest { number, member: self.identity.member, ..manifest };
         self.make_room(&manifest, request)?;
         let mut file = Download::create(self, &path)?;
-        for row in manifest.contents.all_blocks_mut() {
-            row.offset = file.receive(from, row.len, row.crc)?;
-            row.file = number;
+        for descriptor in manifest.contents.all_blocks_mut() {
+            descriptor.offset = file.receive(from, descriptor.len, descriptor.crc)?;
+            descriptor.file = number;
         }
         // Skip the read-back: it would double the transfer time, and corrupt data can be repaired
         // from a peer.
@@ -323,23 +326,23 @@ impl Checkpoints {
         let number = manifest.number;
         let mut reusable = self.reusable_segments();
         reusable.retain(|content, _| request.segments.contains(content));
-        for row in &mut manifest.contents.segments {
-            let content = SegmentCopy::of(row);
-            row.file = number;
-            row.offset = 0;
-            if request.omits(row) {
+        for descriptor in &mut manifest.contents.segments {
+            let content = SegmentCopy::of(descriptor);
+            descriptor.file = number;
+            descriptor.offset = 0;
+            if request.omits(descriptor) {
                 probe("a copy reuses a segment");
                 let gone =
                     || failed_in(&self.path)(io::Error::other("an offered segment is corrupt"));
-                row.file = reusable.get(&content).ok_or_else(gone)?.checkpoint;
+                descriptor.file = reusable.get(&content).ok_or_else(gone)?.checkpoint;
                 continue;
             }
-            let path = self.file(row.file_id());
+            let path = self.file(descriptor.file_id());
             let mut file = Download::create(self, &path)?;
-            file.receive(from, row.len, row.crc)?;
+            file.receive(from, descriptor.len, descriptor.crc)?;
             file.sync()?;
-            if row.id.is_some() {
-                self.copied.files.insert(content, row.file_id());
+            if descriptor.id.is_some() {
+                self.copied.files.insert(content, descriptor.file_id());
                 self.copied.count += 1;
             }
         }

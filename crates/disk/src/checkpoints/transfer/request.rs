@@ -37,11 +37,11 @@ pub(in crate::checkpoints) struct SegmentCopy {
 }
 
 impl SegmentCopy {
-    pub(in crate::checkpoints) fn of(row: &SegmentRef) -> SegmentCopy {
-        let padding = (row.len.wrapping_neg() % ALIGN_BYTES as u32) as usize;
-        let crc = crc32c::crc32c_append(row.crc, &[0; ALIGN_BYTES as usize][..padding]);
-        let len = row.len.wrapping_add(padding as u32);
-        SegmentCopy { number: row.number, id: row.id, len, crc }
+    pub(in crate::checkpoints) fn of(descriptor: &SegmentRef) -> SegmentCopy {
+        let padding = (descriptor.len.wrapping_neg() % ALIGN_BYTES as u32) as usize;
+        let crc = crc32c::crc32c_append(descriptor.crc, &[0; ALIGN_BYTES as usize][..padding]);
+        let len = descriptor.len.wrapping_add(padding as u32);
+        SegmentCopy { number: descriptor.number, id: descriptor.id, len, crc }
     }
 }
 
@@ -82,14 +82,17 @@ impl Request {
     }
 
     /// Whether the response omits this segment.
-    pub(super) fn omits(&self, row: &SegmentRef) -> bool {
-        self.segments.contains(&SegmentCopy::of(row))
+    pub(super) fn omits(&self, descriptor: &SegmentRef) -> bool {
+        self.segments.contains(&SegmentCopy::of(descriptor))
     }
 
     /// The size of the blocks and segments in a response with `contents`.
     pub(super) fn response_bytes(&self, contents: &Contents) -> u64 {
-        let segments = contents.segments.iter().filter(|row| !self.omits(row));
-        let lengths = contents.all_blocks().map(|row| row.len).chain(segments.map(|row| row.len));
+        let segments = contents.segments.iter().filter(|descriptor| !self.omits(descriptor));
+        let lengths = contents
+            .all_blocks()
+            .map(|descriptor| descriptor.len)
+            .chain(segments.map(|descriptor| descriptor.len));
         lengths.map(|len| u64::from(len).next_multiple_of(ALIGN_BYTES)).sum()
     }
 

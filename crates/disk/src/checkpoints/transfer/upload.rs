@@ -161,7 +161,7 @@ impl Upload {
                 let revision = found.manifest.at.0;
                 tracing::info!(revision, "sending a checkpoint to another member");
                 let bytes = [vec![CHECKPOINT_FOLLOWS], Snapshot::of(&found.manifest).head()];
-                let is_wanted = |row: &_| !self.request.omits(row);
+                let is_wanted = |descriptor: &_| !self.request.omits(descriptor);
                 (Stage::Sending(FilePartStream::new(found.checkpoint, is_wanted)), bytes.concat())
             }
             None if now_ms < until_ms => {

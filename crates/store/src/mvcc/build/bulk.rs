@@ -13,7 +13,7 @@ pub struct BulkBuild<'s, S> {
     sink: &'s mut S,
     builder: Builder,
     /// The blocks that have been written.
-    rows: Vec<BlockRef>,
+    descriptors: Vec<BlockRef>,
     segments: SegmentWriter,
     compacted: Revision,
     settings: ValueSettings,
@@ -25,7 +25,7 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
         BulkBuild {
             sink,
             builder: Builder::new(settings.block_bytes),
-            rows: Vec::new(),
+            descriptors: Vec::new(),
             segments: SegmentWriter::new(settings, None),
             compacted,
             settings: settings.clone(),
@@ -61,14 +61,22 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
         self.builder.add(key, stored.fuse(), None);
         failure?;
         let blocks = self.builder.take_blocks();
-        self.rows.extend(write_blocks(self.sink, blocks.as_slice(), &self.settings.workers)?);
+        self.descriptors.extend(write_blocks(
+            self.sink,
+            blocks.as_slice(),
+            &self.settings.workers,
+        )?);
         Ok(())
     }
 
     pub fn finish(mut self) -> Result<Contents, S::Error> {
         let segments = self.segments.finish(self.sink)?;
         let blocks = self.builder.finish();
-        self.rows.extend(write_blocks(self.sink, blocks.as_slice(), &self.settings.workers)?);
-        Ok(Contents { blocks: self.rows, deltas: Vec::new(), segments })
+        self.descriptors.extend(write_blocks(
+            self.sink,
+            blocks.as_slice(),
+            &self.settings.workers,
+        )?);
+        Ok(Contents { blocks: self.descriptors, deltas: Vec::new(), segments })
     }
 }

@@ -9,7 +9,8 @@ use std::collections::BinaryHeap;
 use std::ops::Range;
 
 use super::super::checkpoint::{
-    BlockSlice, Checkpoint, SegmentUse, ValueSettings, VersionAt, is_garbage, row_bytes, with_next,
+    BlockSlice, Checkpoint, SegmentUse, ValueSettings, VersionAt, is_garbage, version_bytes,
+    with_next,
 };
 use super::super::layer::{Layer, LayerCursor};
 use super::super::prefetch::PREFETCH_KEYS;
@@ -61,7 +62,7 @@ struct PendingValue<'a> {
 enum ValueSource {
     /// It is in a layer, and this is its index in [`Changes::written`].
     Layer(u32),
-    /// It is in a block, and a new version has superseded it. The number is the size of its row.
+    /// It is in a block, and a new version has superseded it. The number is its size there.
     Block(VersionAt, u32),
 }
 
@@ -137,8 +138,8 @@ impl<'a> Changes<'a> {
                 ValueSource::Layer(index) => {
                     self.written[index as usize] = (value.version, place.encode());
                 }
-                ValueSource::Block(at, row_bytes) => {
-                    moved.push(MovedValue { at, place, row_bytes: row_bytes.into() });
+                ValueSource::Block(at, version_bytes) => {
+                    moved.push(MovedValue { at, place, version_bytes: version_bytes.into() });
                 }
             }
         }
@@ -149,7 +150,7 @@ impl<'a> Changes<'a> {
 
     pub(super) fn add_moved(&mut self, moved: Vec<MovedValue>) {
         for value in &moved {
-            self.blocks[value.at.block as usize].delta_bytes += value.row_bytes;
+            self.blocks[value.at.block as usize].delta_bytes += value.version_bytes;
         }
         self.moved.extend(moved);
         self.moved.sort_unstable_by_key(|value| value.at);
@@ -189,7 +190,7 @@ impl<'a> Changes<'a> {
     /// Measures the layers' versions in the key range of `blocks`, and lists the values to write.
     fn survey(&self, blocks: &Range<usize>, stores_old_values: bool) -> Survey<'a> {
         let index = self.index();
-        let previous = if index.rows.is_empty() { None } else { self.previous };
+        let previous = if index.descriptors.is_empty() { None } else { self.previous };
         let mut survey = Survey::default();
         let mut keys = self.new_keys(blocks);
         let mut group = Vec::new();
@@ -238,7 +239,7 @@ impl<'a> Changes<'a> {
             {
                 version.value = Value::Stored([0; PLACE_BYTES]);
                 let source = match at {
-                    Some(at) => ValueSource::Block(at, row_bytes(&version) as u32),
+                    Some(at) => ValueSource::Block(at, version_bytes(&version) as u32),
                     None => ValueSource::Layer(survey.written as u32),
                 };
                 survey.written += usize::from(at.is_none());
@@ -249,7 +250,7 @@ impl<'a> Changes<'a> {
                     source,
                 });
             }
-            let bytes = row_bytes(&version);
+            let bytes = version_bytes(&version);
             if at.is_some() {
                 block.removed_bytes += if is_kept { 0 } else { bytes };
             } else if !is_superseded(&version, next, self.compacted) {

@@ -173,8 +173,8 @@ impl Checkpoint {
     /// Chooses the block files that are mostly garbage or must be defragmented, and the smallest
     /// ones beyond `SMALL_FILES_MAX`.
     fn choose_block_files(&self, chosen: &mut Selection, cleaning: Cleaning) {
-        let unwritten = self.blocks().iter().filter(|row| !row.is_written());
-        let unwritten_bytes: u64 = unwritten.map(|row| u64::from(row.len)).sum();
+        let unwritten = self.blocks().iter().filter(|descriptor| !descriptor.is_written());
+        let unwritten_bytes: u64 = unwritten.map(|descriptor| u64::from(descriptor.len)).sum();
         chosen.space_bytes = chosen.space_bytes.saturating_sub(unwritten_bytes);
         let blocks = self.block_files();
         for file in &blocks {
@@ -227,10 +227,11 @@ impl Checkpoint {
         // A delta counts as garbage, and so does a block that it has changed. The next build that
         // writes all changed blocks frees both.
         let mut live: BTreeMap<FileId, u64> =
-            self.contents().all_blocks().map(|row| (row.file_id(), 0)).collect();
-        for row in self.blocks().iter().filter(|row| row.is_written()) {
+            self.contents().all_blocks().map(|descriptor| (descriptor.file_id(), 0)).collect();
+        for descriptor in self.blocks().iter().filter(|descriptor| descriptor.is_written()) {
             // Blocks are aligned to 4 KiB in their file, and the padding is not garbage.
-            *live.entry(row.file_id()).or_default() += u64::from(row.len).next_multiple_of(4096);
+            *live.entry(descriptor.file_id()).or_default() +=
+                u64::from(descriptor.len).next_multiple_of(4096);
         }
         let file = |(id, live_bytes)| FileUse {
             id,

@@ -118,7 +118,7 @@ impl<'a> Build<'a> {
         contents.segments.sort_by_key(|segment| segment.number);
         if self.writes_delta(&changes) {
             probe("a checkpoint writes a delta");
-            // A delta without rows only applies a compaction, and the new one includes that.
+            // A delta without versions only applies a compaction, and the new one includes that.
             contents.deltas.retain(|delta| !delta.blocks.is_empty());
             contents.deltas.push(self.write_delta(sink, &changes)?);
         } else {
@@ -149,9 +149,9 @@ impl<'a> Build<'a> {
     /// Whether to write only the changes, instead of every block that differs from the one on disk.
     ///
     /// Those blocks are written once the deltas have reached the size of the blocks that they replace.
-    /// That costs at most twice the deltas, so a changed row is written at most three times, however
-    /// large the index is. They are also written if that frees a quarter of those blocks, for which the
-    /// writes that left the garbage have paid.
+    /// That costs at most twice the deltas, so a changed version is written at most three times,
+    /// however large the index is. They are also written if that frees a quarter of those blocks,
+    /// for which the writes that left the garbage have paid.
     fn writes_delta(&self, changes: &Changes<'_>) -> bool {
         // A delta from a partial checkpoint would lack the keys that are merged already.
         let Some(previous) = self.previous.filter(|it| self.allows_deltas && !it.is_partial())
@@ -162,16 +162,21 @@ impl<'a> Build<'a> {
             return false;
         }
         let Contents { blocks, deltas, .. } = previous.contents();
-        let mut replaced_bytes: u64 = blocks.iter().map(|row| u64::from(row.len)).sum();
+        let mut replaced_bytes: u64 =
+            blocks.iter().map(|descriptor| u64::from(descriptor.len)).sum();
         let mut delta_bytes: u64 = deltas.iter().map(Delta::len_bytes).sum();
         let mut rewritten_bytes = 0;
-        for (row, change) in previous.blocks().iter().zip(&changes.blocks) {
-            let len = u64::from(row.len);
-            if row.is_written() && change.delta_bytes == 0 && row.garbage_from > self.compacted {
+        for (descriptor, change) in previous.blocks().iter().zip(&changes.blocks) {
+            let len = u64::from(descriptor.len);
+            if descriptor.is_written()
+                && change.delta_bytes == 0
+                && descriptor.garbage_from > self.compacted
+            {
                 replaced_bytes -= len;
                 continue;
             }
-            let removed_bytes = row.garbage_share(len, self.compacted) + change.removed_bytes;
+            let removed_bytes =
+                descriptor.garbage_share(len, self.compacted) + change.removed_bytes;
             rewritten_bytes += len.saturating_sub(removed_bytes) + change.added_bytes;
             delta_bytes += change.delta_bytes;
         }
@@ -194,10 +199,10 @@ impl<'a> Build<'a> {
         let mut blocks = Vec::new();
         for batch in tasks.chunks(workers.batch_len()) {
             let mut new = Blocks::default();
-            let rows = |task: &_| {
+            let descriptors = |task: &_| {
                 merge(BlockSlice::default(), changes.versions(task), Revision::NEVER, self.settings)
             };
-            workers.map(batch, rows).into_iter().for_each(|blocks| new.append(blocks));
+            workers.map(batch, descriptors).into_iter().for_each(|blocks| new.append(blocks));
             blocks.extend(write_blocks(sink, new.as_slice(), workers)?);
         }
         Ok(Delta { blocks, compacted: self.compacted, index_bytes: 0 })
@@ -215,12 +220,12 @@ impl<'a> Build<'a> {
         let workers = &self.settings.workers;
         let index = changes.index();
         let tasks = self.tasks(changes, |number| {
-            let row = &index.rows[number];
+            let descriptor = &index.descriptors[number];
             let change = &changes.blocks[number];
-            let is_changed = change.delta_bytes > 0 || row.garbage_from <= self.compacted;
-            if is_changed { u64::from(row.len) + change.added_bytes } else { 0 }
+            let is_changed = change.delta_bytes > 0 || descriptor.garbage_from <= self.compacted;
+            if is_changed { u64::from(descriptor.len) + change.added_bytes } else { 0 }
         });
-        let mut rows = Vec::new();
+        let mut descriptors = Vec::new();
         for batch in tasks.chunks(workers.batch_len()) {
             let mut new = Blocks::default();
             let merged = |task: &Range<usize>| {
@@ -232,12 +237,16 @@ impl<'a> Build<'a> {
                 )
             };
             workers.map(batch, merged).into_iter().for_each(|blocks| new.append(blocks));
-            for row in new.rows.iter_mut().filter(|row| emptied.contains(&row.file_id())) {
-                row.file = BlockRef::UNWRITTEN;
+            for descriptor in new
+                .descriptors
+                .iter_mut()
+                .filter(|descriptor| emptied.contains(&descriptor.file_id()))
+            {
+                descriptor.file = BlockRef::UNWRITTEN;
             }
-            rows.extend(write_blocks(sink, new.as_slice(), workers)?);
+            descriptors.extend(write_blocks(sink, new.as_slice(), workers)?);
         }
-        Ok(rows)
+        Ok(descriptors)
     }
 
     /// Divides the previous checkpoint's blocks into tasks, so that the results of a batch take about
@@ -255,19 +264,20 @@ fn write_blocks<S: Sink>(
     blocks: BlockSlice<'_>,
     workers: &Workers,
 ) -> Result<Vec<BlockRef>, S::Error> {
-    let mut rows: Vec<_> = blocks.rows.iter().map(BlockRef::for_manifest).collect();
-    let unwritten: Vec<_> = (0..rows.len()).filter(|number| !rows[*number].is_written()).collect();
+    let mut descriptors: Vec<_> = blocks.descriptors.iter().map(BlockRef::for_manifest).collect();
+    let unwritten: Vec<_> =
+        (0..descriptors.len()).filter(|number| !descriptors[*number].is_written()).collect();
     for batch in unwritten.chunks(workers.batch_len()) {
         let encoded = workers.map(batch, |number| {
             let bytes = blocks.loaded[*number].encode();
             (crc32c::crc32c(&bytes), BlockRef::hash_of(&bytes), bytes)
         });
         for (number, (crc, hash, bytes)) in batch.iter().zip(encoded) {
-            let row = &mut rows[*number];
+            let descriptor = &mut descriptors[*number];
             let FileOffset { file, offset } = sink.block(&bytes)?;
             let len = u32::try_from(bytes.len()).expect("a block is far below 4 GiB");
-            *row = BlockRef { file, offset, len, crc, hash, ..row.clone() };
+            *descriptor = BlockRef { file, offset, len, crc, hash, ..descriptor.clone() };
         }
     }
-    Ok(rows)
+    Ok(descriptors)
 }

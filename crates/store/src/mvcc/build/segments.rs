@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use super::super::checkpoint::{
-    Checkpoint, ReadError, SegmentId, SegmentRef, ValueSettings, VersionAt, is_garbage, row_bytes,
+    Checkpoint, ReadError, SegmentId, SegmentRef, ValueSettings, VersionAt, is_garbage,
+    version_bytes,
 };
 use super::super::stored_value::StoredValue;
 use super::super::value::Place;
@@ -51,7 +52,7 @@ pub(super) struct MovedValue {
     pub(super) at: VersionAt,
     pub(super) place: Place,
     /// The size of its version in a delta.
-    pub(super) row_bytes: u64,
+    pub(super) version_bytes: u64,
 }
 
 /// Appends values to new segments.
@@ -212,7 +213,7 @@ impl SegmentWriter {
             let is_emptied = |segment| emptied.contains(&segment);
             checkpoint.visit_stored(blocks.clone(), is_emptied, |it| {
                 if !is_garbage(&it.version, it.next, compacted) {
-                    live.push((it.value, it.at, row_bytes(&it.version) as u32));
+                    live.push((it.value, it.at, version_bytes(&it.version) as u32));
                 }
             });
             live
@@ -233,8 +234,8 @@ impl SegmentWriter {
                 copy_values(checkpoint, &values, piece)
             },
         )?;
-        let moved = values.iter().zip(places).filter_map(|(&(_, at, row_bytes), place)| {
-            Some(MovedValue { at, place: place?, row_bytes: row_bytes.into() })
+        let moved = values.iter().zip(places).filter_map(|(&(_, at, version_bytes), place)| {
+            Some(MovedValue { at, place: place?, version_bytes: version_bytes.into() })
         });
         Ok(moved.collect())
     }

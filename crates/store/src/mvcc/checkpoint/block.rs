@@ -125,7 +125,7 @@ pub(super) fn block_len(heap_bytes: usize, keys: usize, versions: usize) -> usiz
 }
 
 /// The size of a version in a block on disk, if it is the only one of its key there.
-pub(in crate::mvcc) fn row_bytes(version: &VersionRef<'_>) -> u64 {
+pub(in crate::mvcc) fn version_bytes(version: &VersionRef<'_>) -> u64 {
     let key_bytes = KEY_COLUMN_BYTES + size_of::<u32>() + version.key.len();
     (key_bytes + VERSION_COLUMN_BYTES + entry_len(version)) as u64
 }
@@ -170,14 +170,14 @@ pub(super) struct ValidArchive(Bytes);
 
 impl ValidArchive {
     /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that
-    /// the contents match the descriptor `row`. All revisions must be at most `at`. Also returns
+    /// the contents match `descriptor`. All revisions must be at most `at`. Also returns
     /// the count and size of the block's values in each segment.
     pub(super) fn check(
         bytes: Bytes,
-        row: &BlockRef,
+        descriptor: &BlockRef,
         at: Revision,
     ) -> Result<(ValidArchive, SegmentUses), CorruptionKind> {
-        if !row.matches(&bytes) {
+        if !descriptor.matches(&bytes) {
             return Err(CorruptionKind::Checksum);
         }
         let block = rkyv::access::<ArchivedBlock, Failure>(&bytes)
@@ -190,11 +190,11 @@ impl ValidArchive {
         // must come first.
         let starts_with_heap = block.heap.as_ptr() == bytes.as_ptr();
         if !starts_with_heap
-            || !row.starts_with(first_key)
+            || !descriptor.starts_with(first_key)
             || stats.latest > at
-            || !stats.matches_descriptor(row, block.overflows || block.continues)
+            || !stats.matches_descriptor(descriptor, block.overflows || block.continues)
         {
-            return Err(CorruptionKind::Row);
+            return Err(CorruptionKind::Descriptor);
         }
         Ok((ValidArchive(bytes), stored))
     }

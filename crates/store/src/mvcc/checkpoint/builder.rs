@@ -14,59 +14,62 @@ use crate::types::Revision;
 /// Consecutive blocks in memory.
 #[derive(Default)]
 pub(in crate::mvcc) struct Blocks {
-    pub(in crate::mvcc) rows: Vec<BlockRef>,
-    /// One for each of `rows`.
+    pub(in crate::mvcc) descriptors: Vec<BlockRef>,
+    /// One for each of `descriptors`.
     pub(in crate::mvcc) loaded: Vec<LoadedBlock>,
 }
 
 impl Blocks {
-    pub(super) fn push(&mut self, row: BlockRef, block: LoadedBlock) {
-        self.rows.push(row);
+    pub(super) fn push(&mut self, descriptor: BlockRef, block: LoadedBlock) {
+        self.descriptors.push(descriptor);
         self.loaded.push(block);
     }
 
     pub(in crate::mvcc) fn append(&mut self, mut other: Blocks) {
-        self.rows.append(&mut other.rows);
+        self.descriptors.append(&mut other.descriptors);
         self.loaded.append(&mut other.loaded);
     }
 
     /// Replaces the blocks with these numbers.
     pub(super) fn splice(&mut self, numbers: Range<usize>, new: Blocks) {
-        self.rows.splice(numbers.clone(), new.rows);
+        self.descriptors.splice(numbers.clone(), new.descriptors);
         self.loaded.splice(numbers, new.loaded);
     }
 
     pub(in crate::mvcc) fn as_slice(&self) -> BlockSlice<'_> {
-        BlockSlice { rows: &self.rows, loaded: &self.loaded }
+        BlockSlice { descriptors: &self.descriptors, loaded: &self.loaded }
     }
 }
 
 /// Borrowed [`Blocks`].
 #[derive(Clone, Copy, Default)]
 pub(in crate::mvcc) struct BlockSlice<'a> {
-    pub(in crate::mvcc) rows: &'a [BlockRef],
+    pub(in crate::mvcc) descriptors: &'a [BlockRef],
     pub(in crate::mvcc) loaded: &'a [LoadedBlock],
 }
 
 impl<'a> BlockSlice<'a> {
     pub(super) fn to_blocks(self) -> Blocks {
-        Blocks { rows: self.rows.to_vec(), loaded: self.loaded.to_vec() }
+        Blocks { descriptors: self.descriptors.to_vec(), loaded: self.loaded.to_vec() }
     }
 
     pub(in crate::mvcc) fn slice(self, numbers: Range<usize>) -> BlockSlice<'a> {
-        BlockSlice { rows: &self.rows[numbers.clone()], loaded: &self.loaded[numbers] }
+        BlockSlice {
+            descriptors: &self.descriptors[numbers.clone()],
+            loaded: &self.loaded[numbers],
+        }
     }
 
     pub(super) fn view(self, number: usize) -> LoadedView<'a> {
-        self.loaded[number].view(&self.rows[number].first_key)
+        self.loaded[number].view(&self.descriptors[number].first_key)
     }
 
     /// The keys that belong to these blocks: from the first one's first key up to, and excluding, that
     /// of the block after them. Block 0 also gets all lower keys, and the last block all higher ones.
     pub(in crate::mvcc) fn bounds(self, numbers: &Range<usize>) -> (&'a [u8], Option<&'a [u8]>) {
         let start: &[u8] =
-            if numbers.start == 0 { &[] } else { &self.rows[numbers.start].first_key };
-        (start, self.rows.get(numbers.end).map(|row| &row.first_key[..]))
+            if numbers.start == 0 { &[] } else { &self.descriptors[numbers.start].first_key };
+        (start, self.descriptors.get(numbers.end).map(|descriptor| &descriptor.first_key[..]))
     }
 
     /// Divides the blocks from number `start` on into *tasks*, which can be merged independently. A
@@ -86,22 +89,25 @@ impl<'a> BlockSlice<'a> {
         let mut tasks = Vec::new();
         let mut task_start = start;
         let mut sum = 0;
-        for number in start..self.rows.len().saturating_sub(1) {
+        for number in start..self.descriptors.len().saturating_sub(1) {
             sum += size(number);
-            let row = &self.rows[number];
-            if sum >= task_bytes && row.keys > 0 && row.len as usize >= block_bytes / 4 {
+            let descriptor = &self.descriptors[number];
+            if sum >= task_bytes
+                && descriptor.keys > 0
+                && descriptor.len as usize >= block_bytes / 4
+            {
                 tasks.push(task_start..number + 1);
                 task_start = number + 1;
                 sum = 0;
             }
         }
-        tasks.push(task_start..self.rows.len());
+        tasks.push(task_start..self.descriptors.len());
         tasks
     }
 
     /// Divides all blocks into one batch of tasks with about the same number of blocks.
     pub(in crate::mvcc) fn even_tasks(self, workers: &Workers) -> Vec<Range<usize>> {
-        self.tasks(0, 0, self.rows.len().div_ceil(workers.batch_len()) as u64, |_| 1)
+        self.tasks(0, 0, self.descriptors.len().div_ceil(workers.batch_len()) as u64, |_| 1)
     }
 }
 
@@ -196,12 +202,12 @@ impl Builder {
     /// # Panics
     /// If the block's first key is out of order. It must equal the last key if that key awaits its
     /// next overflow block, and be greater otherwise.
-    pub(super) fn reuse(&mut self, row: &BlockRef, block: &LoadedBlock) {
+    pub(super) fn reuse(&mut self, descriptor: &BlockRef, block: &LoadedBlock) {
         self.flush(0);
-        self.advance_to_key(&row.first_key);
+        self.advance_to_key(&descriptor.first_key);
         // A key is counted only in its last block.
-        self.overflows = row.keys == 0;
-        self.done.push(row.clone(), block.clone());
+        self.overflows = descriptor.keys == 0;
+        self.done.push(descriptor.clone(), block.clone());
     }
 
     /// Ends the block if the buffered keys fill half of one. Called where a block of the old
@@ -290,8 +296,8 @@ impl Builder {
     }
 
     fn emit(&mut self, count: usize, continuation: Continuation) {
-        let (row, block) = self.open.take(count, continuation);
+        let (descriptor, block) = self.open.take(count, continuation);
         self.overflows = continuation.next_from.is_some();
-        self.done.push(row, block);
+        self.done.push(descriptor, block);
     }
 }

@@ -1,8 +1,9 @@
 //! Deltas, which save a checkpoint from writing the blocks that it has changed.
 //!
-//! Scattered writes change a few rows of every block. A checkpoint may write only those rows, its
-//! *delta*, and keep the files of the previous one. In memory there are no deltas: each is
-//! [merged](super::merge) into the blocks as it is read back, so reads consult a single index.
+//! Scattered writes change a few versions in every block. A checkpoint may write only those
+//! versions, its *delta*, and keep the files of the previous one. In memory there are no deltas:
+//! each is [merged](super::merge) into the blocks as it is read back, so reads consult a single
+//! index.
 //!
 //! ```text
 //! checkpoint   on disk                          in memory
@@ -42,7 +43,7 @@ pub struct Delta {
 impl Delta {
     /// The size of its blocks on disk.
     pub fn len_bytes(&self) -> u64 {
-        self.blocks.iter().map(|row| u64::from(row.len)).sum()
+        self.blocks.iter().map(|descriptor| u64::from(descriptor.len)).sum()
     }
 }
 
@@ -81,7 +82,8 @@ impl DeltaMerge<'_> {
         step_bytes: u64,
         pause: &mut dyn FnMut(usize),
     ) -> Result<(Range<usize>, Blocks), ReadError> {
-        let start = index.rows.partition_point(|row| &row.first_key[..] < from);
+        let start =
+            index.descriptors.partition_point(|descriptor| &descriptor.first_key[..] < from);
         let ValueSettings { workers, block_bytes, .. } = self.settings;
         let compacted = self.deltas.iter().map(|delta| delta.compacted).max().expect("a delta");
         let task_bytes = step_bytes / workers.batch_len() as u64;
@@ -111,7 +113,7 @@ impl DeltaMerge<'_> {
                 added_bytes += bytes;
                 merged.append(blocks);
             }
-            pause(100 * batch[0].start / index.rows.len().max(1));
+            pause(100 * batch[0].start / index.descriptors.len().max(1));
             if added_bytes >= step_bytes / 2 {
                 break;
             }
@@ -138,16 +140,20 @@ impl DeltaMerge<'_> {
         cursor: &mut DeltaCursor,
         end: Option<&[u8]>,
     ) -> Result<(), ReadError> {
-        while let Some(row) = delta.blocks.get(cursor.read) {
+        while let Some(descriptor) = delta.blocks.get(cursor.read) {
             let last = cursor.blocks.back().map(|block| block.view(&[]));
             if last.zip(end).is_some_and(|(last, end)| last.last_key() >= end) {
                 break;
             }
-            let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.file_range())?;
-            let checked = ValidArchive::check(bytes, row, self.at);
-            let (block, _) = checked.map_err(|why| row.corruption(why))?;
+            let bytes = files::read(
+                &*self.files[&descriptor.file_id()],
+                descriptor.file_id(),
+                descriptor.file_range(),
+            )?;
+            let checked = ValidArchive::check(bytes, descriptor, self.at);
+            let (block, _) = checked.map_err(|why| descriptor.corruption(why))?;
             if last.is_some_and(|last| !last.precedes(&block.view(&[]))) {
-                return Err(row.corruption(CorruptionKind::OutOfOrder).into());
+                return Err(descriptor.corruption(CorruptionKind::OutOfOrder).into());
             }
             cursor.blocks.push_back(block);
             cursor.read += 1;
@@ -155,19 +161,19 @@ impl DeltaMerge<'_> {
         Ok(())
     }
 
-    /// The rows of all deltas with keys from `start` to `end`, sorted by key and ID. If several deltas
-    /// have a version, the latest one has the current place of its value.
+    /// The versions of all deltas with keys from `start` to `end`, sorted by key and ID. If several
+    /// deltas have a version, the latest one has the current place of its value.
     fn changes<'s>(
         &'s self,
         start: &'s [u8],
         end: Option<&'s [u8]>,
     ) -> impl Iterator<Item = VersionRef<'s>> {
-        let mut rows: Vec<_> =
-            self.cursors.iter().map(|cursor| cursor.rows(start, end).peekable()).collect();
-        // The next row of each delta. Of equal ones, that of the latest delta comes first.
+        let mut changes: Vec<_> =
+            self.cursors.iter().map(|cursor| cursor.changes(start, end).peekable()).collect();
+        // The next version of each delta. Of equal ones, that of the latest delta comes first.
         let mut heap = BinaryHeap::new();
-        for (number, rows) in rows.iter_mut().enumerate() {
-            heap.extend(rows.peek().map(|row| (Reverse((row.key, row.id())), number)));
+        for (number, changes) in changes.iter_mut().enumerate() {
+            heap.extend(changes.peek().map(|change| (Reverse((change.key, change.id())), number)));
         }
         std::iter::from_fn(move || {
             let (wanted, _) = *heap.peek()?;
@@ -176,8 +182,12 @@ impl DeltaMerge<'_> {
                 && (latest.is_none() || next == wanted)
             {
                 heap.pop();
-                latest = latest.or(rows[number].next());
-                heap.extend(rows[number].peek().map(|row| (Reverse((row.key, row.id())), number)));
+                latest = latest.or(changes[number].next());
+                heap.extend(
+                    changes[number]
+                        .peek()
+                        .map(|change| (Reverse((change.key, change.id())), number)),
+                );
             }
             latest
         })
@@ -185,8 +195,8 @@ impl DeltaMerge<'_> {
 }
 
 impl DeltaCursor {
-    /// The rows with keys from `start` to `end` in the blocks that the cursor holds.
-    fn rows<'a>(
+    /// The versions with keys from `start` to `end` in the blocks that the cursor holds.
+    fn changes<'a>(
         &'a self,
         start: &'a [u8],
         end: Option<&'a [u8]>,

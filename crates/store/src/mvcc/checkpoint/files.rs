@@ -2,7 +2,7 @@
 //! them, and the errors of such reads. Also defines the layout and the descriptor of a segment.
 //!
 //! A file holds either *blocks*, which have the keys, or one *segment*, which has concatenated
-//! values. The checkpoint's manifest has a *descriptor*, or *row*, for each block and segment.
+//! values. The checkpoint's manifest has a descriptor for each block and segment.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -166,10 +166,10 @@ pub enum CorruptionKind {
     /// The checksum matches, but keys, versions or offsets are invalid.
     #[error("keys or versions out of order or out of bounds")]
     Content,
-    /// The block is valid in itself, but does not match its descriptor (its manifest row), overlaps
+    /// The block is valid in itself, but does not match its descriptor in the manifest, overlaps
     /// the next block, is newer than the checkpoint, or refers to an unknown segment.
     #[error("the block's contents do not match the manifest")]
-    Row,
+    Descriptor,
     #[error("the disk cannot read it")]
     Unreadable,
 }

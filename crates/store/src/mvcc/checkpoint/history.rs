@@ -68,8 +68,8 @@ impl HistoryMerge {
         blocks.sort_unstable();
         blocks.dedup();
         blocks.retain(|number| {
-            let row = &checkpoint.blocks()[*number];
-            row.oldest <= through && row.latest >= from.0
+            let descriptor = &checkpoint.blocks()[*number];
+            descriptor.oldest <= through && descriptor.latest >= from.0
         });
         let mut next = Vec::new();
         if from.0 <= through {

@@ -60,21 +60,22 @@ pub(in crate::mvcc) fn merge<'a>(
 ) -> Blocks {
     let builder = Builder::new(settings.block_bytes);
     let mut merge = Merge { builder, changes: changes.peekable(), compacted, settings };
-    for (number, row) in old.rows.iter().enumerate() {
-        let continues = number > 0 && old.rows[number - 1].keys == 0;
-        if row.keys == 0 {
+    for (number, descriptor) in old.descriptors.iter().enumerate() {
+        let continues = number > 0 && old.descriptors[number - 1].keys == 0;
+        if descriptor.keys == 0 {
             merge.add_overflow_block(old, number, continues);
             continue;
         }
-        let end = old.rows.get(number + 1).map(|next| &next.first_key[..]);
+        let end = old.descriptors.get(number + 1).map(|next| &next.first_key[..]);
         let lost_earlier_blocks = continues && !merge.builder.overflows();
-        let is_changed = merge.next_key_before(end).is_some() || row.garbage_from <= compacted;
+        let is_changed =
+            merge.next_key_before(end).is_some() || descriptor.garbage_from <= compacted;
         if is_changed || lost_earlier_blocks || merge.builder.is_small() {
-            merge.rewrite(old.view(number), row.garbage_from <= compacted);
+            merge.rewrite(old.view(number), descriptor.garbage_from <= compacted);
             merge.add_new_keys(end);
             merge.builder.end_block();
         } else {
-            merge.builder.reuse(row, &old.loaded[number]);
+            merge.builder.reuse(descriptor, &old.loaded[number]);
         }
     }
     merge.add_new_keys(None);
@@ -92,8 +93,8 @@ struct Merge<'a, C: Iterator> {
 impl<'a, C: Iterator<Item = VersionRef<'a>>> Merge<'a, C> {
     /// Reuses or rewrites a block whose only key continues in the next block.
     fn add_overflow_block(&mut self, old: BlockSlice<'a>, number: usize, continues: bool) {
-        let row = &old.rows[number];
-        let key = &row.first_key[..];
+        let descriptor = &old.descriptors[number];
+        let key = &descriptor.first_key[..];
         self.add_new_keys(Some(key));
         let view = old.view(number);
         let end = old.view(number + 1).id(0).expect("verified");
@@ -104,7 +105,7 @@ impl<'a, C: Iterator<Item = VersionRef<'a>>> Merge<'a, C> {
             visit_entries(view.versions());
             self.add_key(key, view.key_versions(0), Some(end));
         } else {
-            self.builder.reuse(row, &old.loaded[number]);
+            self.builder.reuse(descriptor, &old.loaded[number]);
         }
     }
 

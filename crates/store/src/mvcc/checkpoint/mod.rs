@@ -1,7 +1,7 @@
 //! A checkpoint, as the store reads it. Its keys are in memory, and its large values on disk.
 //!
 //! The keys are in sorted, immutable *blocks* that all shards share; each shard reads only the keys
-//! it owns. Together, the blocks are the *index*. A *descriptor* or *row* (`BlockRef`) locates and
+//! it owns. Together, the blocks are the *index*. A *descriptor* (`BlockRef`) locates and
 //! summarizes each block. Small values are in the blocks. The other values are *stored*: they are
 //! in files called *segments*, and the block holds their *places* (segment, offset, length and
 //! CRC).
@@ -49,7 +49,7 @@ pub use row::{BlockRef, LongKey};
 pub use settings::ValueSettings;
 pub use values::{Readahead, ValueReader};
 
-pub(super) use block::{SegmentUse, row_bytes};
+pub(super) use block::{SegmentUse, version_bytes};
 pub(super) use builder::{BlockSlice, Blocks, Builder};
 pub(super) use merge::{is_garbage, merge, with_next};
 #[cfg(test)]
@@ -194,7 +194,7 @@ impl Checkpoint {
     }
 
     pub(super) fn index(&self) -> BlockSlice<'_> {
-        BlockSlice { rows: &self.blocks, loaded: &self.loaded }
+        BlockSlice { descriptors: &self.blocks, loaded: &self.loaded }
     }
 
     /// The descriptors of all blocks in memory, in key order.
@@ -355,8 +355,8 @@ impl Checkpoint {
         for number in blocks.clone() {
             // Skip a block with nothing above `at`, or whose only key continues in the next block
             // (`keys == 0`). That key is counted in its last block.
-            let row = &self.blocks[number];
-            if row.latest <= at || row.keys == 0 {
+            let descriptor = &self.blocks[number];
+            if descriptor.latest <= at || descriptor.keys == 0 {
                 continue;
             }
             spend(visits, BLOCK_VISITS)?;
@@ -471,7 +471,9 @@ impl Checkpoint {
             None => 0,
         };
         let end = match range.end.as_deref() {
-            Some(end) => self.blocks().partition_point(|row| &row.first_key[..] < end),
+            Some(end) => {
+                self.blocks().partition_point(|descriptor| &descriptor.first_key[..] < end)
+            }
             None => self.blocks().len(),
         };
         first..end
@@ -495,7 +497,7 @@ impl Checkpoint {
             return number;
         }
         let key = &self.blocks()[number].first_key;
-        self.blocks()[..number].partition_point(|row| row.first_key < *key)
+        self.blocks()[..number].partition_point(|descriptor| descriptor.first_key < *key)
     }
 
     /// The block with the latest version of the first key of block `number`.
@@ -505,7 +507,7 @@ impl Checkpoint {
         if rest[0].keys > 0 {
             return number;
         }
-        number + rest.partition_point(|row| row.first_key == rest[0].first_key) - 1
+        number + rest.partition_point(|descriptor| descriptor.first_key == rest[0].first_key) - 1
     }
 
     /// Among block `last` and the earlier blocks of the same key, returns the only one that can
@@ -516,7 +518,8 @@ impl Checkpoint {
             return last;
         }
         let first = self.first_block_of_key(last);
-        let begun = self.blocks()[first..last].partition_point(|row| row.oldest <= at);
+        let begun =
+            self.blocks()[first..last].partition_point(|descriptor| descriptor.oldest <= at);
         first + begun.saturating_sub(1)
     }
 }
@@ -533,7 +536,7 @@ impl FirstKeys {
             (Some(first), Some(last)) => common_prefix_len(&first.first_key, &last.first_key),
             _ => 0,
         };
-        let hints = blocks.iter().map(|row| hint(&row.first_key, skip));
+        let hints = blocks.iter().map(|descriptor| hint(&descriptor.first_key, skip));
         FirstKeys { skip, hints: hints.collect() }
     }
 
@@ -551,6 +554,6 @@ impl FirstKeys {
         let wanted = hint(key, self.skip);
         let low = self.hints.partition_point(|hint| *hint < wanted);
         let same = self.hints[low..].partition_point(|hint| *hint == wanted);
-        low + blocks[low..low + same].partition_point(|row| &row.first_key[..] <= key)
+        low + blocks[low..low + same].partition_point(|descriptor| &descriptor.first_key[..] <= key)
     }
 }

@@ -20,8 +20,8 @@ use super::{BlockRef, Checkpoint, FirstKeys};
 use crate::types::Revision;
 
 /// Startup merges as many deltas in one pass over the index as have this fraction (1/n) of its size.
-/// All their rows can be in the range of one block, and are then in memory twice. The memory that a
-/// member needs in order to start has room for that much.
+/// All their versions can be in the range of one block, and are then in memory twice. The memory
+/// that a member needs in order to start has room for that much.
 const PASS_DIVISOR: u64 = 8;
 
 /// The descriptors of a checkpoint's blocks and segments, as its manifest lists them.
@@ -48,8 +48,11 @@ impl Contents {
 
     /// The file and the byte range of each block and segment.
     pub fn file_ranges(&self) -> impl Iterator<Item = (FileId, Range<u64>)> {
-        let blocks = self.all_blocks().map(|row| (row.file_id(), row.file_range()));
-        blocks.chain(self.segments.iter().map(|row| (row.file_id(), row.file_range())))
+        let blocks =
+            self.all_blocks().map(|descriptor| (descriptor.file_id(), descriptor.file_range()));
+        blocks.chain(
+            self.segments.iter().map(|descriptor| (descriptor.file_id(), descriptor.file_range())),
+        )
     }
 
     /// The size of all blocks and segments.
@@ -77,8 +80,8 @@ pub struct CheckpointLoader<'a> {
 /// A block's number of versions, and their lowest and highest revision.
 type BlockSummary = (u32, Revision, Revision);
 
-fn summary_of(row: &BlockRef) -> BlockSummary {
-    (row.versions, row.oldest, row.latest)
+fn summary_of(descriptor: &BlockRef) -> BlockSummary {
+    (descriptor.versions, descriptor.oldest, descriptor.latest)
 }
 
 impl<'a> CheckpointLoader<'a> {
@@ -126,14 +129,15 @@ impl<'a> CheckpointLoader<'a> {
             // The blocks that are already in memory, by their location on disk.
             let mut known = HashMap::new();
             let index = previous.map(Checkpoint::index).unwrap_or_default();
-            for (row, block) in index.rows.iter().zip(index.loaded) {
-                known.insert((row.file, row.offset), block);
-                by_summary.insert(summary_of(row), block);
+            for (descriptor, block) in index.descriptors.iter().zip(index.loaded) {
+                known.insert((descriptor.file, descriptor.offset), block);
+                by_summary.insert(summary_of(descriptor), block);
             }
-            let share = |row: &BlockRef| match known.get(&(row.file, row.offset)) {
-                Some(loaded) if row.is_written() => OnceLock::from((*loaded).clone()),
-                _ => OnceLock::new(),
-            };
+            let share =
+                |descriptor: &BlockRef| match known.get(&(descriptor.file, descriptor.offset)) {
+                    Some(loaded) if descriptor.is_written() => OnceLock::from((*loaded).clone()),
+                    _ => OnceLock::new(),
+                };
             loaded = contents.blocks.iter().map(share).collect();
         }
         Ok(CheckpointLoader { at, contents, settings, previous, files, lost, loaded, by_summary })
@@ -146,10 +150,14 @@ impl<'a> CheckpointLoader<'a> {
 
     /// Reads and verifies a block, and returns the memory that it adds. Performs blocking I/O.
     pub fn load(&self, number: usize) -> Result<u64, ReadError> {
-        let row = &self.contents.blocks[number];
-        let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.file_range())?;
-        let checked = ValidArchive::check(bytes, row, self.at);
-        let (archive, stored) = checked.map_err(|why| row.corruption(why))?;
+        let descriptor = &self.contents.blocks[number];
+        let bytes = files::read(
+            &*self.files[&descriptor.file_id()],
+            descriptor.file_id(),
+            descriptor.file_range(),
+        )?;
+        let checked = ValidArchive::check(bytes, descriptor, self.at);
+        let (archive, stored) = checked.map_err(|why| descriptor.corruption(why))?;
         let view = archive.view(&[]);
         let block = if view.versions() > view.keys() {
             OpenBlock::pack(view)
@@ -158,7 +166,7 @@ impl<'a> CheckpointLoader<'a> {
             let stored = stored.into_iter().collect();
             LoadedBlock { latest: archive, history: None, stored, live_key_bytes }
         };
-        if let Some(&known) = self.by_summary.get(&summary_of(row))
+        if let Some(&known) = self.by_summary.get(&summary_of(descriptor))
             && known.has_same_versions(&block)
         {
             self.loaded[number].get_or_init(|| known.clone());
@@ -182,7 +190,7 @@ impl<'a> CheckpointLoader<'a> {
         let mut index = self.take_loaded(self.loaded.len());
         let mut deltas = &self.contents.deltas[..];
         if !deltas.is_empty() {
-            check_order(index.as_slice(), 0..index.rows.len())?;
+            check_order(index.as_slice(), 0..index.descriptors.len())?;
         }
         while !deltas.is_empty() {
             let merged = self.merge_pass(&mut index, deltas)?;
@@ -219,7 +227,7 @@ impl<'a> CheckpointLoader<'a> {
         let mut from = Some(Vec::new());
         while let Some(key) = from {
             let (old, new) = merge.step(index.as_slice(), &key, step_bytes, &mut |_| ())?;
-            from = index.rows.get(old.end).map(|row| row.first_key.to_vec());
+            from = index.descriptors.get(old.end).map(|descriptor| descriptor.first_key.to_vec());
             index.splice(old, new);
         }
         Ok(count)
@@ -229,14 +237,14 @@ impl<'a> CheckpointLoader<'a> {
     pub(super) fn take_loaded(&mut self, count: usize) -> Blocks {
         let mut blocks = Blocks::default();
         let cells = std::mem::take(&mut self.loaded).into_iter().take(count);
-        for (row, cell) in self.contents.blocks.iter().zip(cells) {
+        for (descriptor, cell) in self.contents.blocks.iter().zip(cells) {
             let block = cell.into_inner().expect("it is loaded");
-            let mut row = row.clone();
+            let mut descriptor = descriptor.clone();
             // The manifest omits long first keys, so they are taken from the blocks.
-            if let Some(long_key) = row.long_key {
-                row.first_key = long_key.of_verified(block.bytes());
+            if let Some(long_key) = descriptor.long_key {
+                descriptor.first_key = long_key.of_verified(block.bytes());
             }
-            blocks.push(row, block);
+            blocks.push(descriptor, block);
         }
         blocks
     }
@@ -257,11 +265,11 @@ impl<'a> CheckpointLoader<'a> {
         for (number, used) in old[before..old.len() - after].iter().flat_map(|it| &*it.stored) {
             segments.get_mut(number).expect("it was counted").remove_live(*used);
         }
-        for row in &self.contents.segments {
-            segments.entry(row.number).or_insert_with(|| Segment::of(row));
+        for descriptor in &self.contents.segments {
+            segments.entry(descriptor.number).or_insert_with(|| Segment::of(descriptor));
         }
         for block in changed {
-            let mismatch = index.rows[block].corruption(CorruptionKind::Row);
+            let mismatch = index.descriptors[block].corruption(CorruptionKind::Descriptor);
             for (number, used) in &*index.loaded[block].stored {
                 segments.get_mut(number).ok_or(mismatch)?.add_live(*used);
             }
@@ -278,12 +286,12 @@ impl<'a> CheckpointLoader<'a> {
     ) -> Result<Checkpoint, ReadError> {
         let mut segments = self.count_values(index.as_slice())?;
         let CheckpointLoader { at, mut contents, settings, previous, mut files, lost, .. } = self;
-        let Blocks { rows, loaded } = index;
+        let Blocks { descriptors, loaded } = index;
         let index_bytes = loaded.iter().map(LoadedBlock::memory_bytes).sum();
         // A build learns only now which segments it has emptied.
         if is_complete && previous.is_some() {
             segments.retain(|_, segment| segment.live_values > 0);
-            contents.segments.retain(|row| segments.contains_key(&row.number));
+            contents.segments.retain(|descriptor| segments.contains_key(&descriptor.number));
             let needed: BTreeSet<FileId> = contents.file_ranges().map(|(file, _)| file).collect();
             files.retain(|file, _| needed.contains(file));
             if let Some(delta) = contents.deltas.last_mut() {
@@ -291,33 +299,36 @@ impl<'a> CheckpointLoader<'a> {
             }
         }
         debug_assert!(
-            rows.iter().all(|row| !row.is_written() || files.contains_key(&row.file_id())),
+            descriptors
+                .iter()
+                .all(|descriptor| !descriptor.is_written()
+                    || files.contains_key(&descriptor.file_id())),
             "the file of a block is not open"
         );
         debug_assert!(
             segments.values().all(|segment| files.contains_key(&segment.file)),
             "the file of a segment is not open"
         );
-        let sum = |field: fn(&BlockRef) -> u64| rows.iter().map(field).sum();
+        let sum = |field: fn(&BlockRef) -> u64| descriptors.iter().map(field).sum();
         let mut live_before = vec![0];
         let mut live = 0;
-        for row in &rows {
-            live += u64::from(row.live);
+        for descriptor in &descriptors {
+            live += u64::from(descriptor.live);
             live_before.push(live);
         }
         // The blocks from which a compaction at `at` would remove nothing. Such a compaction
         // removes all tombstones below `at`, so every tombstone in these blocks is at `at`.
-        let compacted = rows.iter().filter(|row| row.garbage_from > at);
+        let compacted = descriptors.iter().filter(|descriptor| descriptor.garbage_from > at);
         let checkpoint = Checkpoint {
             at,
             latest: at,
             partial: None,
-            first_keys: FirstKeys::of(&rows),
+            first_keys: FirstKeys::of(&descriptors),
             live_before,
-            keys: sum(|row| row.keys.into()),
-            versions: sum(|row| row.versions.into()),
-            logical_bytes: sum(|row| row.bytes),
-            block_bytes: sum(|row| row.len.into()),
+            keys: sum(|descriptor| descriptor.keys.into()),
+            versions: sum(|descriptor| descriptor.versions.into()),
+            logical_bytes: sum(|descriptor| descriptor.bytes),
+            block_bytes: sum(|descriptor| descriptor.len.into()),
             index_bytes,
             live_key_bytes: loaded.iter().map(|block| block.live_key_bytes).sum(),
             last_deleted_bytes: compacted.map(BlockRef::deleted_bytes).sum(),
@@ -325,7 +336,7 @@ impl<'a> CheckpointLoader<'a> {
             is_defragmentation_requested: false.into(),
             settings: settings.clone(),
             contents,
-            blocks: rows,
+            blocks: descriptors,
             loaded,
             segments,
             files,
@@ -344,28 +355,28 @@ impl<'a> CheckpointLoader<'a> {
 /// (`keys == 0`), the next block must have only newer versions of that key.
 fn check_order(index: BlockSlice<'_>, numbers: Range<usize>) -> Result<(), Corruption> {
     for number in numbers {
-        let row = &index.rows[number];
-        let overflows = row.keys == 0;
-        let Some(next) = index.rows.get(number + 1) else {
+        let descriptor = &index.descriptors[number];
+        let overflows = descriptor.keys == 0;
+        let Some(next) = index.descriptors.get(number + 1) else {
             if overflows {
-                return Err(row.corruption(CorruptionKind::OutOfOrder));
+                return Err(descriptor.corruption(CorruptionKind::OutOfOrder));
             }
             break;
         };
         let view = index.view(number);
         let is_in_order = if overflows {
             let following = index.view(number + 1);
-            row.first_key == next.first_key
+            descriptor.first_key == next.first_key
                 && following.keys.keys() == 1
                 && view.id(view.versions() - 1) < following.id(0)
         } else {
-            row.first_key < next.first_key
+            descriptor.first_key < next.first_key
         };
         if !is_in_order {
             return Err(next.corruption(CorruptionKind::OutOfOrder));
         }
         if !overflows && view.keys.last_key() >= &next.first_key[..] {
-            return Err(row.corruption(CorruptionKind::Row));
+            return Err(descriptor.corruption(CorruptionKind::Descriptor));
         }
     }
     Ok(())

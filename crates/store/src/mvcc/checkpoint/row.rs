@@ -19,7 +19,7 @@ pub(super) const FIRST_KEY_BYTES_MAX: usize = 1024;
 const FIRST_KEY_AT: usize = size_of::<u32>();
 
 /// A block descriptor: the block's location and a summary of its contents. Stored as a manifest
-/// row.
+/// descriptor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRef {
     /// The number of the checkpoint that wrote the block, or [`BlockRef::UNWRITTEN`].
@@ -261,19 +261,19 @@ impl BlockStats {
         self.garbage_from = self.garbage_from.min(other.garbage_from);
     }
 
-    /// Whether this matches the descriptor `row`. If the block's key spans several blocks
+    /// Whether this matches `descriptor`. If the block's key spans several blocks
     /// (`is_overflow`), `garbage_from` can depend on the other blocks and is not compared.
-    pub(super) fn matches_descriptor(&self, row: &BlockRef, is_overflow: bool) -> bool {
-        let garbage_from = if is_overflow { row.garbage_from } else { self.garbage_from };
+    pub(super) fn matches_descriptor(&self, descriptor: &BlockRef, is_overflow: bool) -> bool {
+        let garbage_from = if is_overflow { descriptor.garbage_from } else { self.garbage_from };
         let expected = BlockStats {
-            keys: row.keys,
-            live: row.live,
-            versions: row.versions,
-            leased: row.leased,
-            bytes: row.bytes,
-            oldest: row.oldest,
-            latest: row.latest,
-            garbage_from: row.garbage_from,
+            keys: descriptor.keys,
+            live: descriptor.live,
+            versions: descriptor.versions,
+            leased: descriptor.leased,
+            bytes: descriptor.bytes,
+            oldest: descriptor.oldest,
+            latest: descriptor.latest,
+            garbage_from: descriptor.garbage_from,
         };
         expected == BlockStats { garbage_from, ..*self }
     }

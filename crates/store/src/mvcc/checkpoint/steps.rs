@@ -133,7 +133,7 @@ impl CheckpointLoader<'_> {
         let keys = |number: usize| Some(self.loaded[number].get()?.view(&[]).keys);
         let last_key = keys(number.checked_sub(1)?)?.last_key();
         let old = self.previous?.blocks();
-        let old_blocks = old.partition_point(|row| &row.first_key[..] <= last_key);
+        let old_blocks = old.partition_point(|descriptor| &descriptor.first_key[..] <= last_key);
         let next_old_key = &old.get(old_blocks)?.first_key[..];
         if next_old_key > keys(number)?.key(0) {
             return None;
@@ -153,14 +153,15 @@ impl CheckpointLoader<'_> {
         new.append(old.to_blocks());
         // The old blocks still refer to the old segments and files.
         let segments = previous.contents.segments.iter().chain(&self.contents.segments);
-        let segments: BTreeMap<_, _> = segments.map(|row| (row.number, *row)).collect();
+        let segments: BTreeMap<_, _> =
+            segments.map(|descriptor| (descriptor.number, *descriptor)).collect();
         self.contents =
             Contents { segments: segments.into_values().collect(), ..previous.contents.clone() };
         self.files.extend(previous.files.clone());
         let mut checkpoint = self.assemble(new, false)?;
         // After a failure, the steps of the next build start over at the first key. The keys that
         // were merged before stay merged, so the end must not move back.
-        let end = Bytes::copy_from_slice(previous.merged_end().max(&old.rows[0].first_key));
+        let end = Bytes::copy_from_slice(previous.merged_end().max(&old.descriptors[0].first_key));
         let complete_blocks = match &previous.partial {
             Some(partial) => Arc::clone(&partial.complete_blocks),
             None => previous.blocks().iter().map(detached).collect(),
@@ -173,12 +174,12 @@ impl CheckpointLoader<'_> {
     }
 }
 
-/// A copy of `row` that does not keep its block in memory. A long first key is a slice of the
-/// block, so it is replaced with a truncated copy.
-fn detached(row: &BlockRef) -> BlockRef {
-    let mut row = row.clone();
-    if row.long_key.is_some() {
-        row.first_key = Bytes::copy_from_slice(&row.first_key[..FIRST_KEY_BYTES_MAX]);
+/// A copy of `descriptor` that does not keep its block in memory. A long first key is a slice of
+/// the block, so it is replaced with a truncated copy.
+fn detached(descriptor: &BlockRef) -> BlockRef {
+    let mut descriptor = descriptor.clone();
+    if descriptor.long_key.is_some() {
+        descriptor.first_key = Bytes::copy_from_slice(&descriptor.first_key[..FIRST_KEY_BYTES_MAX]);
     }
-    row
+    descriptor
 }

@@ -51,12 +51,12 @@ pub(in crate::mvcc) struct Segment {
 }
 
 impl Segment {
-    pub(super) fn of(row: &SegmentRef) -> Segment {
-        let live_bytes = if row.id.is_some() { SegmentId::BYTES as u64 } else { 0 };
+    pub(super) fn of(descriptor: &SegmentRef) -> Segment {
+        let live_bytes = if descriptor.id.is_some() { SegmentId::BYTES as u64 } else { 0 };
         Segment {
-            id: row.id,
-            file: row.file_id(),
-            file_range: row.file_range(),
+            id: descriptor.id,
+            file: descriptor.file_id(),
+            file_range: descriptor.file_range(),
             live_bytes,
             live_values: 0,
         }

@@ -263,8 +263,8 @@ fn a_wrong_descriptor_is_detected() {
     for mutate in mutations {
         let mut rows = rows.clone();
         mutate(&mut rows[1]);
-        assert_eq!(why(open(at, rows, bytes.clone())), CorruptionKind::Row);
+        assert_eq!(why(open(at, rows, bytes.clone())), CorruptionKind::Descriptor);
     }
     // Some versions are newer than the checkpoint's revision.
-    assert_eq!(why(open(Revision(30), rows, bytes)), CorruptionKind::Row);
+    assert_eq!(why(open(Revision(30), rows, bytes)), CorruptionKind::Descriptor);
 }
