@@ -11,7 +11,7 @@ use cored_store::mvcc::build::Sink;
 use cored_store::mvcc::checkpoint::{
     Checkpoint, CheckpointFile, CheckpointLoader, Contents, Corruption, ReadError, ValueSettings,
 };
-use cored_store::mvcc::{Digest, VersionRef, push_record};
+use cored_store::mvcc::{Digest, VersionRef, push_digest_input};
 use cored_store::redo::DecodeError;
 use cored_store::types::{KeyRange, Revision};
 
@@ -152,7 +152,7 @@ impl Snapshot {
     pub fn hash_kv(&self) -> Result<u32, Corruption> {
         let revision = self.backup.revision;
         let compacted = self.backup.control.compacted;
-        // Decide which compacted versions count in the same way as `Store::hash_records`, which
+        // Decide which compacted versions count in the same way as `Store::digest_inputs`, which
         // imitates a quirk of etcd.
         let kept_at = if self.checkpoint.live() == 0 { compacted } else { revision };
         let mut digest = Digest::hash_kv();
@@ -166,7 +166,7 @@ impl Snapshot {
                 }
             }
             record.clear();
-            push_record(&self.load(version)?, &mut record);
+            push_digest_input(&self.load(version)?, &mut record);
             digest.add(&record);
         }
         Ok(digest.value())

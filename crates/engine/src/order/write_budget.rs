@@ -1,13 +1,13 @@
 //! The member's budget for writes: one token bucket, from which all cores draw. It enforces a rate,
 //! and does not know how the coordinator has chosen it.
 //!
-//! A write *claims* its bytes, and gets the sum of all earlier claims as its *ticket*. Time *grants*
-//! bytes, and a write may start once the grants have passed its ticket:
+//! A write reserves its bytes, and gets the sum of all earlier reservations as its *ticket*. Time
+//! *grants* bytes, and a write may start once the grants have passed its ticket:
 //!
 //! ```text
 //!   started  │ started │   waits   │ waits │
 //! ───────────┴─────▲───┴───────────┴───────▲─────▶ bytes
-//!               granted                 claimed
+//!               granted                reserved
 //! ```
 //!
 //! Writes thus start in the order of their arrival, and clients get the same rate whether they are
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// on each connection, so a shorter interval would make each of them more expensive.
 const GRANT_MS: u64 = 4;
 
-/// Grants that nothing has claimed accumulate for at most this long.
+/// Grants that nothing has reserved accumulate for at most this long.
 const BURST_MS: u64 = 20;
 
 const UNLIMITED: u64 = u64::MAX;
@@ -37,7 +37,7 @@ pub struct WriteBudget {
 
 #[derive(Debug, Default)]
 struct Queue {
-    claimed_bytes: AtomicU64,
+    reserved_bytes: AtomicU64,
     granted_bytes: AtomicU64,
 }
 
@@ -75,10 +75,11 @@ impl WriteBudget {
         }
     }
 
-    /// Forgets the claims that have not been granted, and the grants that have not been claimed.
+    /// Forgets the reservations that have not been granted, and the grants that have not been
+    /// reserved.
     pub fn reset(&self) {
         for queue in &self.queues {
-            queue.granted_bytes.store(queue.claimed_bytes.load(Relaxed), Relaxed);
+            queue.granted_bytes.store(queue.reserved_bytes.load(Relaxed), Relaxed);
         }
     }
 
@@ -105,26 +106,26 @@ impl WriteBudget {
     }
 
     /// Returns the ticket for a write of this size class.
-    pub fn claim(&self, class: usize, bytes: usize) -> u64 {
-        self.queues[class].claimed_bytes.fetch_add(bytes as u64, Relaxed)
+    pub fn reserve(&self, class: usize, bytes: usize) -> u64 {
+        self.queues[class].reserved_bytes.fetch_add(bytes as u64, Relaxed)
     }
 
     pub fn is_granted(&self, class: usize, ticket: u64) -> bool {
         self.bytes_per_s().is_none() || ticket < self.queues[class].granted_bytes.load(Relaxed)
     }
 
-    /// Whether claims are waiting, and grants are being made for them.
+    /// Whether reservations are waiting, and grants are being made for them.
     pub fn is_draining(&self) -> bool {
         let waits =
-            |queue: &Queue| queue.claimed_bytes.load(Relaxed) > queue.granted_bytes.load(Relaxed);
+            |queue: &Queue| queue.reserved_bytes.load(Relaxed) > queue.granted_bytes.load(Relaxed);
         self.bytes_per_s().is_some_and(|rate| rate > 0) && self.queues.iter().any(waits)
     }
 
-    /// Claims `bytes` only if they need not wait, and returns whether it has.
-    pub fn try_claim(&self, class: usize, bytes: usize) -> bool {
-        let is_granted = self.is_granted(class, self.queues[class].claimed_bytes.load(Relaxed));
+    /// Reserves `bytes` only if they need not wait, and returns whether it has.
+    pub fn try_reserve(&self, class: usize, bytes: usize) -> bool {
+        let is_granted = self.is_granted(class, self.queues[class].reserved_bytes.load(Relaxed));
         if is_granted {
-            self.claim(class, bytes);
+            self.reserve(class, bytes);
         }
         is_granted
     }
@@ -132,7 +133,7 @@ impl WriteBudget {
 
 impl Queue {
     fn granted_bytes_max(&self, bytes_per_s: u64) -> u64 {
-        self.claimed_bytes.load(Relaxed) + bytes_per_s.saturating_mul(BURST_MS) / 1000
+        self.reserved_bytes.load(Relaxed) + bytes_per_s.saturating_mul(BURST_MS) / 1000
     }
 
     fn wanted_bytes(&self, bytes_per_s: u64) -> u64 {

@@ -1,17 +1,17 @@
 //! The HashKV digest, which matches etcd's for the same history, and a stronger digest of the same
-//! records that members compare with each other. HashKV covers these bytes:
+//! inputs that members compare with each other. HashKV covers these bytes:
 //!
 //! ```text
 //! bytes                      when
 //! "key"                      once, at the start
 //! revision, u64 big-endian   ┐
 //! '_'                        │
-//! sub, u64 big-endian        ├─ one *record* for each digested version, in version ID order
+//! sub, u64 big-endian        ├─ one input for each digested version, in version ID order
 //! 't', only for a tombstone  │
 //! mvccpb.KeyValue            ┘  (a tombstone's has only the key)
 //! ```
 //!
-//! Each store yields the records for its own keys, and the engine merges all shards by version ID.
+//! Each store yields the inputs for its own keys, and the engine merges all shards by version ID.
 
 use twox_hash::XxHash3_64;
 
@@ -24,11 +24,11 @@ pub const REVISION_KEY_BYTES: usize = 17;
 /// The suffix that marks a tombstone's key in etcd's backend.
 pub const TOMBSTONE: u8 = b't';
 
-/// [`Store::hash_records`] has a budget of versions. Large values take longer to hash, so this many
-/// bytes of a value are charged as one extra version.
+/// [`Store::digest_inputs`] has a budget of versions. Large values take longer to hash, so this
+/// many bytes of a value are charged as one extra version.
 const BYTES_PER_VERSION: usize = 2 << 10;
 
-/// A hash over all shards' [`Store::hash_records`], in version ID order.
+/// A hash over all shards' [`Store::digest_inputs`], in version ID order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Digest {
     /// The digest that HashKV returns. It has a weakness: all values of one length that end in
@@ -49,10 +49,10 @@ impl Digest {
         Digest::Xxh3(0)
     }
 
-    pub fn add(&mut self, record: &[u8]) {
+    pub fn add(&mut self, input: &[u8]) {
         match self {
-            Digest::Crc32c(crc) => *crc = crc32c::crc32c_append(*crc, record),
-            Digest::Xxh3(hash) => *hash = XxHash3_64::oneshot_with_seed(*hash, record),
+            Digest::Crc32c(crc) => *crc = crc32c::crc32c_append(*crc, input),
+            Digest::Xxh3(hash) => *hash = XxHash3_64::oneshot_with_seed(*hash, input),
         }
     }
 
@@ -76,7 +76,7 @@ pub struct HashWalk {
     /// The iterator state in the checkpoint, once reading it has started.
     checkpoint: Option<HistoryMerge>,
     /// The versions before `from` that were skipped because their values were not in memory, each
-    /// with its key. The next call of `hash_records` retries them.
+    /// with its key. The next call of `digest_inputs` retries them.
     unread: Vec<(VersionId, Vec<u8>)>,
 }
 
@@ -94,7 +94,7 @@ impl HashWalk {
         HashWalk { from, through, kept_at, compacted, checkpoint: None, unread: Vec::new() }
     }
 
-    /// All records before this version ID have been returned.
+    /// All inputs before this version ID have been returned.
     pub fn next(&self) -> VersionId {
         self.unread.first().map_or(self.from, |(id, _)| *id)
     }
@@ -110,13 +110,13 @@ impl HashWalk {
 }
 
 impl Store {
-    /// Reads up to `versions_max` more versions, and passes their records to `each` in version ID
+    /// Reads up to `versions_max` more versions, and passes their inputs to `each` in version ID
     /// order.
     ///
-    /// A record whose value is [missing](Store::read_value) is left out. The next call then
-    /// retries the omitted records, and reads no further versions. Those records thus reach `each`
+    /// An input whose value is [missing](Store::read_value) is left out. The next call then
+    /// retries the omitted inputs, and reads no further versions. Those inputs thus reach `each`
     /// out of order.
-    pub fn hash_records(
+    pub fn digest_inputs(
         &self,
         walk: &mut HashWalk,
         versions_max: usize,
@@ -125,12 +125,12 @@ impl Store {
         let HashWalk { from, through, kept_at, compacted, .. } = *walk;
         let mut seen = 0;
         let mut next = None;
-        let mut record = Vec::new();
+        let mut input = Vec::new();
         let unread = std::mem::take(&mut walk.unread);
         let mut add = |version: VersionRef<'_>| {
-            record.clear();
-            match self.read_with(version, |version| push_record(&version, &mut record)) {
-                Some(()) => each(version.id(), &record),
+            input.clear();
+            match self.read_with(version, |version| push_digest_input(&version, &mut input)) {
+                Some(()) => each(version.id(), &input),
                 None => walk.unread.push((version.id(), version.key.to_vec())),
             }
         };
@@ -179,8 +179,8 @@ impl Store {
     }
 }
 
-/// Appends a version's record: its key and value as stored in etcd's backend.
-pub fn push_record(version: &VersionRef<'_>, out: &mut Vec<u8>) {
+/// Appends a version's input: its key and value as stored in etcd's backend.
+pub fn push_digest_input(version: &VersionRef<'_>, out: &mut Vec<u8>) {
     let (key, len) = revision_key(version.id(), version.is_tombstone());
     out.extend_from_slice(&key[..len]);
     version.put_value(out);

@@ -59,7 +59,7 @@ mod workers;
 pub use cache::ValueCache;
 pub use encode::Excerpt;
 pub use freeze::ReplacedLayers;
-pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};
+pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_digest_input, revision_key};
 pub use known_counts::KeySetRevision;
 pub use layer::Layer;
 pub use prefetch::PREFETCH_KEYS;

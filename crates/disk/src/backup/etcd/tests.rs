@@ -27,7 +27,7 @@ fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
             continue;
         }
         let mut record = Vec::new();
-        cored_store::mvcc::push_record(version, &mut record);
+        cored_store::mvcc::push_digest_input(version, &mut record);
         digest.add(&record);
     }
     digest.value()

@@ -437,7 +437,7 @@ impl Core {
         self.lanes[index].bytes_in_use += kept_bytes;
         self.order.usage().changed(0, kept_bytes);
         if kept_bytes > 0 {
-            self.order.write_budget().claim(replies::LARGE_CLASS, kept_bytes as usize);
+            self.order.write_budget().reserve(replies::LARGE_CLASS, kept_bytes as usize);
         }
     }
 

@@ -121,8 +121,8 @@ pub enum ShardsQuery {
     KeysOf(LeaseId, Revision),
     /// Check whether the leases have a key that the caller may not access.
     Search(Arc<LeasedSearch>),
-    /// Return the next records for the digest at revision `at`.
-    Records {
+    /// Return the next inputs for the digest at revision `at`.
+    DigestInputs {
         at: Revision,
         /// Selects among the versions at or below the compaction revision. Such a version is
         /// included only if it is its key's live version at `kept_at`; see `HashWalk::new`.
@@ -169,10 +169,10 @@ pub enum ShardsReply {
     TooManyKeys,
     /// For [`ShardsQuery::Search`]: whether there is a forbidden key.
     Found(bool),
-    Records {
+    DigestInputs {
         /// Each version's ID, and the bytes to hash for it.
-        records: Vec<(VersionId, Bytes)>,
-        /// The core has now sent all its records before this version ID.
+        inputs: Vec<(VersionId, Bytes)>,
+        /// The core has now sent all its inputs before this version ID.
         next: VersionId,
         /// Whether any of the core's keys exists at the digest's revision. Computed only for the
         /// core's last reply, and only if there was a compaction below that revision. Otherwise the

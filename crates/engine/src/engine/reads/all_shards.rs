@@ -1,6 +1,6 @@
 //! Operations over all shards, run by the coordinator. This file implements those that only read:
 //! listing a lease's keys, and computing the *digest*, the hash that `HashKV` returns.
-//! Here, a *record* is a version encoded for that hash, not a log record.
+//! Each input of that hash is one encoded version.
 //!
 //! While a range is moving, some of its keys are in no shard, so these operations wait for the move
 //! to finish. Conversely, the leader starts no move while such an operation runs. A follower cannot
@@ -46,7 +46,7 @@ pub struct DigestRequest {
     /// Whether the client asked for the current revision. If `at` is compacted meanwhile, the
     /// digest then restarts at a later revision instead of failing.
     is_current: bool,
-    /// The initial state of the hash, before any record is added.
+    /// The initial state of the hash, before any input is added.
     empty: Digest,
     origin: Origin,
 }
@@ -71,11 +71,11 @@ struct ShardsRead {
     /// The number of queried cores that have not replied yet.
     missing: u16,
     keys: Vec<Bytes>,
-    /// The records that are not hashed yet, because another core may still send earlier ones.
-    records: Vec<(VersionId, Bytes)>,
+    /// The inputs that are not hashed yet, because another core may still send earlier ones.
+    inputs: Vec<(VersionId, Bytes)>,
     /// The [`digest_basis`] when the read started.
     began: DigestBasis,
-    /// For each core, the version ID before which all its records have arrived.
+    /// For each core, the version ID before which all its inputs have arrived.
     reached: Vec<VersionId>,
     digest: Digest,
     /// Whether any key is live at the digest's revision. The cores report this only if there was a
@@ -200,7 +200,7 @@ impl ShardsOperations {
             request.kept_at = core.revision();
         }
         let DigestRequest { at, kept_at, .. } = request;
-        let query = ShardsQuery::Records { at, kept_at, began: digest_basis(core) };
+        let query = ShardsQuery::DigestInputs { at, kept_at, began: digest_basis(core) };
         self.query_all(core, ShardsOperation::Hash(request), at, query, fx);
         OperationProgress::Waits
     }
@@ -223,7 +223,7 @@ impl ShardsOperations {
             at,
             missing: core.core_count,
             keys: Vec::new(),
-            records: Vec::new(),
+            inputs: Vec::new(),
             began: digest_basis(core),
             reached: vec![(Revision::ZERO, 0); usize::from(core.core_count)],
             digest,
@@ -248,8 +248,8 @@ impl ShardsOperations {
         match found {
             ShardsReply::Keys(mut keys) => read.keys.append(&mut keys),
             ShardsReply::TooManyKeys => read.is_too_large = true,
-            ShardsReply::Records { mut records, next, live } => {
-                read.records.append(&mut records);
+            ShardsReply::DigestInputs { mut inputs, next, live } => {
+                read.inputs.append(&mut inputs);
                 read.live |= live;
                 read.reached[usize::from(from.0)] = next;
             }
@@ -271,7 +271,7 @@ impl ShardsOperations {
         }
     }
 
-    /// Called once all queried cores have replied. Hashes their records, and then requests more or
+    /// Called once all queried cores have replied. Hashes their inputs, and then requests more or
     /// responds to the client. After a compaction or a move, queues the digest to start over
     /// instead, and returns `Ended` for this attempt.
     fn continue_digest(
@@ -297,22 +297,23 @@ impl ShardsOperations {
             }
             return OperationProgress::Ended;
         }
-        // Records must be hashed in the order of their version IDs. All records before `next` have
+        // Inputs must be hashed in the order of their version IDs. All inputs before `next` have
         // arrived, so hash only those.
         let next = read.reached.iter().copied().min().expect("there is a core");
-        read.records.sort_unstable_by_key(|(position, _)| *position);
-        let complete = read.records.partition_point(|(position, _)| *position < next);
-        for (_, bytes) in read.records.drain(..complete) {
+        read.inputs.sort_unstable_by_key(|(position, _)| *position);
+        let complete = read.inputs.partition_point(|(position, _)| *position < next);
+        for (_, bytes) in read.inputs.drain(..complete) {
             read.digest.add(&bytes);
         }
         let compacted = read.began.compacted;
         if next.0 <= at {
-            // More records may follow, because `next` has not passed revision `at`. Query only the
-            // cores that are furthest behind, so that the others' records do not pile up here.
+            // More inputs may follow, because `next` has not passed revision `at`. Query only the
+            // cores that are furthest behind, so that the others' inputs do not pile up here.
             for (to, reached) in core.all_cores().zip(&read.reached) {
                 if *reached == next {
                     read.missing += 1;
-                    let query = ShardsQuery::Records { at, kept_at, began: digest_basis(core) };
+                    let query =
+                        ShardsQuery::DigestInputs { at, kept_at, began: digest_basis(core) };
                     core.send(to, Message::QueryAll { op, query }, fx);
                 }
             }

@@ -1,8 +1,7 @@
 //! Serves the coordinator's queries (see `all_shards` and `searches`) on this core's shards. A query lists or
-//! searches the keys of leases, or asks for the next *records* of a *digest* (`HashKV`). A record
-//! is a version encoded for hashing. A digest reads them in batches over many turns. It keeps a
-//! *walk* for each shard, which is a cursor over that shard's versions. A search can take many turns
-//! too.
+//! searches the keys of leases, or asks for the next inputs of a digest (`HashKV`), which are
+//! encoded versions. A digest reads them in batches over many turns. It keeps a *walk* for each
+//! shard, which is a cursor over that shard's versions. A search can take many turns too.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -55,9 +54,9 @@ impl QueuedQuery {
 struct DigestProgress {
     /// The progress through the versions of each local shard, indexed like `Core::lanes`.
     walks: Vec<HashWalk>,
-    /// The records gathered for the next reply. They are kept here while a walk waits for values
+    /// The inputs gathered for the next reply. They are kept here while a walk waits for values
     /// from the disk.
-    records: Vec<(VersionId, Bytes)>,
+    inputs: Vec<(VersionId, Bytes)>,
 }
 
 #[derive(Default)]
@@ -75,7 +74,7 @@ impl DigestProgress {
 }
 
 impl ShardsQueries {
-    /// Replies to a query, or queues it if it is for digest records.
+    /// Replies to a query, or queues it if it is for digest inputs.
     pub fn receive(
         &mut self,
         core: &mut Core,
@@ -84,7 +83,7 @@ impl ShardsQueries {
         query: ShardsQuery,
         fx: &mut Effects,
     ) {
-        if let ShardsQuery::Records { .. } = query {
+        if let ShardsQuery::DigestInputs { .. } = query {
             self.queue(core, QueuedQuery { from, op, query });
         } else {
             self.reply(core, from, op, query, fx);
@@ -142,8 +141,8 @@ impl ShardsQueries {
                 };
                 ShardsReply::Found(found)
             }
-            ShardsQuery::Records { at, kept_at, began } => {
-                let Some(found) = self.next_records(core, from, op, at, kept_at, began) else {
+            ShardsQuery::DigestInputs { at, kept_at, began } => {
+                let Some(found) = self.next_inputs(core, from, op, at, kept_at, began) else {
                     return;
                 };
                 found
@@ -180,9 +179,9 @@ impl ShardsQueries {
         Some(false)
     }
 
-    /// Returns the next records for the digest, or `None` if the query must wait for values. The
-    /// coordinator hashes records in version order, so only the walks furthest behind advance.
-    fn next_records(
+    /// Returns the next inputs for the digest, or `None` if the query must wait for values. The
+    /// coordinator hashes inputs in version order, so only the walks furthest behind advance.
+    fn next_inputs(
         &mut self,
         core: &mut Core,
         from: CoreId,
@@ -197,7 +196,7 @@ impl ShardsQueries {
         let compacted = began.compacted;
         let mut digest = self.digests.remove(&op).unwrap_or_else(|| DigestProgress {
             walks: core.lanes.iter().map(|_| HashWalk::new(at, kept_at, compacted)).collect(),
-            records: Vec::new(),
+            inputs: Vec::new(),
         });
         let end = (at.next(), 0);
         let furthest_behind = digest.next_version().unwrap_or(end);
@@ -213,21 +212,21 @@ impl ShardsQueries {
             if !is_due {
                 continue;
             }
-            let mut add_record =
-                |id, bytes: &[u8]| digest.records.push((id, Bytes::copy_from_slice(bytes)));
+            let mut add_input =
+                |id, bytes: &[u8]| digest.inputs.push((id, Bytes::copy_from_slice(bytes)));
             let attempt = core.attempt(index, |core| {
                 let store = core.lanes[index].shard.store();
-                store.hash_records(walk, core.limits.digest_versions, &mut add_record);
+                store.digest_inputs(walk, core.limits.digest_versions, &mut add_input);
             });
             if let Attempt::Missing((), missing) = attempt {
                 let lane = core.lanes[index].lane();
-                let query = ShardsQuery::Records { at, kept_at, began };
+                let query = ShardsQuery::DigestInputs { at, kept_at, began };
                 core.value_reads.park(lane, ValueWaiter::Digest(from, op, query), missing);
                 self.digests.insert(op, digest);
                 return None;
             }
         }
-        let records = std::mem::take(&mut digest.records);
+        let inputs = std::mem::take(&mut digest.inputs);
         let next = digest.next_version().unwrap_or(end);
         if next < end {
             self.digests.insert(op, digest);
@@ -238,7 +237,7 @@ impl ShardsQueries {
         let live = next >= end
             && (Revision::FIRST..at).contains(&compacted)
             && core.lanes.iter().any(|state| state.shard.store().has_value_at(at));
-        Some(ShardsReply::Records { records, next, live })
+        Some(ShardsReply::DigestInputs { inputs, next, live })
     }
 }
 

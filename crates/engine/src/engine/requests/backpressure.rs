@@ -65,11 +65,11 @@ impl Backpressure {
             return Some(request);
         }
         let budget = core.order.write_budget();
-        // The values that `ignore_value` keeps are claimed as large writes once their size is known.
-        // Further such puts must wait for those claims.
+        // The values that `ignore_value` keeps are reserved as large writes once their size is
+        // known. Further such puts must wait for those reservations.
         let class = if request.kept_values() > 0 { LARGE_CLASS } else { size_class(bytes) };
         budget.grant(core.now_ms());
-        let ticket = budget.claim(class, bytes);
+        let ticket = budget.reserve(class, bytes);
         if self.waiting[class].is_empty() && budget.is_granted(class, ticket) {
             return Some(request);
         }
@@ -136,7 +136,7 @@ pub fn drops_entries(core: &Core, message: &PeerMessage) -> bool {
     }
     probe("a follower throttles entries");
     budget.grant(core.now_ms());
-    !budget.try_claim(size_class(bytes), bytes)
+    !budget.try_reserve(size_class(bytes), bytes)
 }
 
 /// Why writes are throttled, given that they are.

@@ -162,7 +162,7 @@ fn the_leader_reports_the_oldest_request_that_it_still_has_and_its_progress() {
 
     // A large write waits for the budget.
     node.turn(0, vec![Input::Memory(Memory { is_short: true, ..Memory::ample(u64::MAX) })]);
-    node.order.write_budget().claim(1, 4 << 20);
+    node.order.write_budget().reserve(1, 4 << 20);
     node.sent.clear();
     node.tick(1000);
     let has_progress = |message| matches!(message, &PeerMessage::Reply { reply: Ok(_), .. });

@@ -281,7 +281,7 @@ fn a_hash_step_skips_a_bounded_number_of_moved_versions() {
     from.freeze(Revision(100));
     hand_over(&mut from, &mut to, &range("b", "c"));
     let mut walk = HashWalk::new(Revision(100), Revision(100), Revision::ZERO);
-    from.hash_records(&mut walk, 10, &mut |id, _| panic!("{id:?} has moved"));
+    from.digest_inputs(&mut walk, 10, &mut |id, _| panic!("{id:?} has moved"));
     assert_eq!(walk.next(), (Revision(12), 0));
 }
 

@@ -256,7 +256,7 @@ fn hashkv_matches_known_etcd_hashes() {
         let (at, compacted) = (Revision(at), Revision(compacted));
         let mut digest = Digest::hash_kv();
         let mut walk = HashWalk::new(at, at, compacted);
-        store.hash_records(&mut walk, usize::MAX, &mut |_, record| digest.add(record));
+        store.digest_inputs(&mut walk, usize::MAX, &mut |_, record| digest.add(record));
         assert_eq!(walk.next(), (at.next(), 0));
         digest.value()
     };
@@ -296,7 +296,7 @@ fn hashkv_includes_retained_versions_when_no_key_is_live() {
     let mut digest = Digest::hash_kv();
     let compacted = store.compacted;
     let mut walk = HashWalk::new(Revision(3), compacted, compacted);
-    store.hash_records(&mut walk, usize::MAX, &mut |_, record| digest.add(record));
+    store.digest_inputs(&mut walk, usize::MAX, &mut |_, record| digest.add(record));
     assert_eq!(digest.value(), 3_520_211_144, "both records, as without a compaction");
 }
 

@@ -339,7 +339,7 @@ fn the_digest_does_not_depend_on_missing_values() {
         let (at, mut records, mut reads) = (store.highest(), Vec::new(), 0);
         let mut walk = HashWalk::new(at, at, Revision::ZERO);
         while walk.next().0 <= at {
-            store.hash_records(&mut walk, 7, &mut |id, bytes| records.push((id, bytes.to_vec())));
+            store.digest_inputs(&mut walk, 7, &mut |id, bytes| records.push((id, bytes.to_vec())));
             reads += read_missing(store);
         }
         records.sort();

@@ -61,7 +61,7 @@ impl Model {
         kept
     }
 
-    fn hash_records(&self, at: Revision) -> Vec<(VersionId, Vec<u8>)> {
+    fn digest_inputs(&self, at: Revision) -> Vec<(VersionId, Vec<u8>)> {
         let mut records = Vec::new();
         for row in self.history(&KeyRange::all(), Revision::ZERO, at) {
             if row.at.0 <= self.compacted && self.at(&row.key, at) != Some(&row) {
@@ -394,7 +394,7 @@ impl World {
         while walk.next().0 <= at {
             let (before, lacked, done) = (walk.next(), walk.lacks_values(), records.len());
             let mut each = |id, bytes: &[u8]| records.push((id, bytes.to_vec()));
-            self.store.hash_records(&mut walk, 1 + self.random.index(40), &mut each);
+            self.store.digest_inputs(&mut walk, 1 + self.random.index(40), &mut each);
             assert_eq!(read_missing(&mut self.store) > 0, walk.lacks_values());
             assert!(walk.next() > before || walk.lacks_values() && !lacked);
             assert!(records[done..].is_sorted() && records[done..].iter().all(|it| it.0 >= before));
@@ -403,7 +403,7 @@ impl World {
             }
         }
         records.sort();
-        assert_eq!(records, self.model.hash_records(at));
+        assert_eq!(records, self.model.digest_inputs(at));
     }
 }
 

@@ -130,7 +130,11 @@ impl Member {
         assert_eq!(sizes(&self.shards[to]), before, "nothing is copied");
         let [source, target] = self.shards.get_disjoint_mut([from, to]).expect("two shards");
         for store in [&mut source.store, &mut target.store] {
-            store.hash_records(&mut HashWalk::new(revision, revision, revision), 5, &mut |_, _| {});
+            store.digest_inputs(
+                &mut HashWalk::new(revision, revision, revision),
+                5,
+                &mut |_, _| {},
+            );
             read_missing(store);
         }
         let moved = source.model.keys.extract_if(.., |key, _| range.contains(key));
