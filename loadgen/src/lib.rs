@@ -10,7 +10,7 @@
 //! and the *service time* since it was sent.
 //!
 //! Each thread has its own executor, connections, clients and histograms, and shares only a few
-//! counters. The main thread (the *coordinator*) collects the histograms once per second.
+//! counters. The main thread (`Coordinator`) collects the histograms once per second.
 //!
 //! With `--verify`, every client records its acknowledged writes, and all of them are read back
 //! after the run. With the `watch` workload, every watcher checks that it misses no event.

@@ -1,7 +1,7 @@
-//! Decides when a client may send its next request. In a *closed loop*, that is as soon as it has
-//! its previous response. In an *open loop*, a schedule gives each request a *due time*; an overdue
-//! request is sent immediately, and its latency is measured from the due time. The *window* is the
-//! measured part of a run, after the warm-up.
+//! Decides when a client may send its next request. In a closed loop, that is as soon as it has
+//! its previous response. In an open loop, a schedule gives each request a *due time*; an overdue
+//! request is sent immediately, and its latency is measured from the due time. The
+//! *measurement window* is the measured part of a run, after the warm-up.
 
 use std::cell::RefCell;
 use std::fs::File;

@@ -22,8 +22,8 @@ impl LogWrites {
         LogWrites { pacer: LogPacer::new(disk), timer: None, seen: *stats }
     }
 
-    /// Returns whether the log was *paced* since the last turn: its records have waited for
-    /// `--disk-iops`, and not for the disk.
+    /// Returns whether the log's records have waited for `--disk-iops`, and not for the disk, since
+    /// the last turn.
     pub(super) fn begin_turn<D: Disk>(&mut self, log: &mut Log<D>, now: Instant) -> bool {
         if self.pacer.is_idle() {
             return false;

@@ -10,7 +10,7 @@
 //! `warning: … (key: …)`.
 //!
 //! Logging never blocks: each output has its own thread and a bounded queue. Repeated lines are
-//! rate-limited: the latest one is *held back* and written later.
+//! rate-limited: the latest one is held back and written later.
 
 pub mod audit;
 mod line;

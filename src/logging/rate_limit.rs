@@ -1,9 +1,9 @@
 //! Rate-limits repeated log lines. Failing clients and connections could otherwise produce
 //! thousands per second.
 //!
-//! Lines are of the same *kind* if they have the same message and name the same member. Each kind
+//! Lines are of the same kind if they have the same message and name the same member. Each kind
 //! may log [`BURST`] lines without delay, then one per [`INTERVAL_MS`]. In between, the latest line
-//! is *held*, and is later logged with a count of the lines dropped before it.
+//! is held back, and is later logged with a count of the lines dropped before it.
 
 use std::collections::HashMap;
 

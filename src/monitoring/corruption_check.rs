@@ -8,7 +8,7 @@
 //!                  compaction revision                            for member 0 if there is no majority
 //! ```
 //!
-//! Members are compared by their *digest*, a hash of all versions up to a revision. It is not that of
+//! Members are compared by their digest, a hash of all versions up to a revision. It is not that of
 //! HashKV, a CRC that cannot tell apart values that end in their own CRC. The hash is computed a
 //! little per turn, so it does not delay client requests. Two digests are only comparable if both
 //! members have compacted to the same revision; otherwise the comparison is left to the next round.

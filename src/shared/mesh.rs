@@ -11,8 +11,8 @@
 //!   core reads from peers ([`Mesh::may_read_peers`]). Most arrive on the right core directly.
 //!
 //! Ordering: messages between two cores are FIFO. [`Mesh::send`] also enqueues messages in order
-//! across different receivers. So a receiver that reads the watermark and then takes *all* messages
-//! has every message sent before that watermark was published (R11).
+//! across different receivers. So a receiver that reads the watermark and then takes **all**
+//! messages has every message sent before that watermark was published (R11).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Runs this cluster as a standby that replicates from a live cluster, the *source*, and can take
+//! Runs this cluster as a standby that replicates from a live cluster, the source, and can take
 //! over from it.
 //!
 //! After the [`seed`], it runs on one dedicated thread, using [`cored_client`]. The thread has no access

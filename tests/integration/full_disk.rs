@@ -1,6 +1,6 @@
 //! A small file system is filled by clients or by another process. No acknowledged write is lost,
 //! new data is rejected while there is no space, deletions still work, and writes resume once space
-//! is freed. In a cluster, the other members carry on. The *reserve* is a file of unused space that
+//! is freed. In a cluster, the other members carry on. The reserve is a file of unused space that
 //! the server deletes when the disk fills up.
 //!
 //! Needs root for `mount`, and an otherwise idle disk, because client timeouts limit how long a

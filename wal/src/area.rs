@@ -1,5 +1,5 @@
 //! The buffer that recovery reads a segment into. Recovery parses the bytes that have arrived while
-//! the disk is still filling the rest. It then *hands out* the parsed bytes as read-only `Bytes`
+//! the disk is still filling the rest. It then hands out the parsed bytes as read-only `Bytes`
 //! that share this memory, so payloads are not copied.
 
 use std::ops::Range;

@@ -11,8 +11,8 @@ use std::slice;
 
 use memmap2::MmapMut;
 
-/// The size of a *block*. Every write is aligned to blocks, and padded to whole blocks. 4 KiB suits
-/// disks with both 512-byte and 4 KiB sectors.
+/// The size of a *disk block*. Every write is aligned to blocks, and padded to whole blocks. 4 KiB
+/// suits disks with both 512-byte and 4 KiB sectors.
 pub const BLOCK_BYTES: usize = 4096;
 
 /// Buffers of at least this size use `mmap`.

@@ -1,8 +1,8 @@
-//! Batches appended records into *groups*, each of which becomes one disk write. A record is stored
-//! as one or more *frames* (see `record.rs`), whose checksums are filled in when the group is
-//! written. *Carried state* is caller data that is repeated in every segment, so that it survives
-//! the removal of older ones (see `Log::set_carry`). A segment's *head* is its first write: the
-//! carried state, followed by one group.
+//! Batches appended records into *write groups*, each of which becomes one disk write. A record is
+//! stored as one or more frames (see `record.rs`), whose checksums are filled in when the group is
+//! written. Carried state is caller data that is repeated in every segment, so that it survives the
+//! removal of older ones (see `Log::set_carry`). A segment's head is its first write: the carried
+//! state, followed by one group.
 
 use std::collections::{BTreeMap, VecDeque};
 

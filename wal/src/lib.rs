@@ -16,8 +16,8 @@
 //!                 └── records that arrive while a write is in flight form the next group
 //! ```
 //!
-//! A log is stored in preallocated files (*segments*), and a record as one or more checksummed
-//! *frames*. [`segment`] describes the file header, [`record`] the frame format, and [`recover`]
+//! A log is stored in preallocated files (segments), and a record as one or more checksummed
+//! frames. [`segment`] describes the file header, [`record`] the frame format, and [`recover`]
 //! how a torn write is distinguished from corruption.
 
 mod area;

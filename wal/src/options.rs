@@ -33,7 +33,7 @@ pub struct Options {
     /// A random number mixed into the checksums of new segments, so that a client cannot store a
     /// value that parses as a valid frame.
     pub salt: u64,
-    /// Idle time after which the log writes a *seal*, a frame that marks the earlier records as
+    /// Idle time after which the log writes a seal frame, which marks the earlier records as
     /// durable. Any later write marks them too. Until they are marked, recovery would mistake their
     /// corruption for a torn write. A shorter time narrows that window, but a log that is seldom
     /// appended to then writes a seal after every record.

@@ -1,5 +1,5 @@
 //! The on-disk format of records. A record is stored as one checksummed *frame*, or as several if
-//! it is larger than a *group* (the frames of one disk write).
+//! it is larger than a group (the frames of one disk write).
 
 use crate::buffer::Buffer;
 use crate::segment::Key;

@@ -1,6 +1,6 @@
 //! Chooses an endpoint. One that accepts a connection may be a member that is still starting, a
-//! process that is paused, or another cluster. It is therefore *ready* only once it has responded as
-//! the client's cluster, and has accepted its credentials.
+//! process that is paused, or another cluster. It therefore counts as ready only once it has
+//! responded as the client's cluster, and has accepted its credentials.
 //!
 //! The endpoints are tried in order, but an attempt does not end when the next one begins, so a slow
 //! link is never abandoned (as in RFC 8305):

@@ -1,5 +1,5 @@
 //! Reads `--config-file`, in YAML or JSON, as etcd does. Top-level keys are case-insensitive flag
-//! names. Keys in *sections* (nested maps such as `client-transport-security`) are translated to
+//! names. Keys in sections (nested maps such as `client-transport-security`) are translated to
 //! flag names. Unrecognized keys are collected for the `ignored` module, which decides whether the
 //! member may start despite them.
 

@@ -3,7 +3,7 @@
 //! cannot reach: on the user's machine, behind a firewall, or with the user's certificate. CORS
 //! headers only hide the response, so such a request must be rejected before it has an effect.
 //!
-//! A page has two ways to do that. It can name the member in a *cross-site* request, which the browser
+//! A page has two ways to do that. It can name the member in a cross-site request, which the browser
 //! marks as such. Or its author makes the page's own host name resolve to the member (*DNS rebinding*,
 //! CVE-2018-5702). The browser then takes the member for the page's server, and only the `Host` header
 //! shows the difference. With TLS, the member's certificate rules that out.

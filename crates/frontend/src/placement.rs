@@ -1,8 +1,8 @@
 //! Decides which core serves a connection.
 //!
-//! The engine decides how many cores are *in use*, counted from core 0. At low load that is one core,
-//! which has all keys, so that a request wakes no other. The connections are divided between the cores
-//! in use, so that with their engines all have as much to do.
+//! The engine decides the number of *cores in use*, counted from core 0. At low load that is one
+//! core, which has all keys, so that a request wakes no other. The connections are divided between
+//! the cores in use, so that with their engines all have as much to do.
 //!
 //! An HTTP/2 connection moves between two calls, with its watch and keep-alive streams, and its
 //! client does not notice. Placing connections apart from the start would need no moves, but doubles

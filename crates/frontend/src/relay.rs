@@ -1,4 +1,4 @@
-//! The response body of a streaming call. Polling the body also drives the service's *handler*, so
+//! The response body of a streaming call. Polling the body also drives the service's handler, so
 //! both stop together when the client resets the stream or the call times out. [`StreamEncoder`]
 //! encodes the messages as gRPC frames or JSON lines.
 

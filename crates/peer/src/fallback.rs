@@ -1,8 +1,8 @@
 //! Reaches a member that cannot be dialed, for example because its address has changed, or because of
 //! a firewall. It is enough that it can dial this one.
 //!
-//! Each member keeps one *fallback* connection open to each peer. A peer whose own dial fails takes that
-//! connection instead, and runs its usual handshake on it. The member then opens the next.
+//! Each member keeps one *fallback connection* open to each peer. A peer whose own dial fails takes
+//! that connection instead, and runs its usual handshake on it. The member then opens the next.
 //!
 //! ```text
 //! b   dials a, as a fallback ─▶ waits ───────────────────▶ accepts ─▶ dials the next fallback

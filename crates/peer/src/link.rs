@@ -1,12 +1,12 @@
 //! A core's two connections to one peer.
 //!
-//! Messages normally take the *data* connection, so that a turn needs one write. While that has a
-//! backlog, [urgent](PeerMessage::is_urgent) messages take the *control* connection, which carries
+//! Messages normally take the *data connection*, so that a turn needs one write. While that has a
+//! backlog, [urgent](PeerMessage::is_urgent) messages take the *control connection*, which carries
 //! nothing large. A slow link then slows the writers, but causes no election.
 //!
 //! A link that passes only small packets (an MTU hole) would keep a leader in place that cannot
 //! replicate. So lane 0, which elects the leader, sends nothing to a peer while any core's data
-//! connection to it is *stalled*: a large part of its stream has timed out twice.
+//! connection to it is stalled: a large part of its stream has timed out twice.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,7 +1,7 @@
 //! The one history of a run: the records that took effect, in order, and the state after each.
 //!
 //! It is built from the entries that members log, without the engine's merging or voiding. A record
-//! is only *proposed* until some member's watermark covers it. It then joins the history, and if
+//! is only proposed until some member's watermark covers it. It then joins the history, and if
 //! several epochs have proposed a record for that place, the latest epoch's does:
 //!
 //! ```text

@@ -1,4 +1,4 @@
-//! The source cluster of a simulated standby. To take over, a replicator *fences* it: it raises an
+//! The source cluster of a simulated standby. To take over, a replicator fences it: it raises an
 //! alarm there that blocks writes.
 //!
 //! The source is a model with three members, each of which can lose its peers or fall silent. It

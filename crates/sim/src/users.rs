@@ -1,5 +1,5 @@
 //! Simulated auth changes. Some runs enable authentication and change users while clients send
-//! requests. Each request carries a *permit*, the auth revision at which it was authorized. Once a
+//! requests. Each request carries a permit, the auth revision at which it was authorized. Once a
 //! change is acknowledged, requests with an earlier permit must be rejected, and a crash must not
 //! undo the change.
 

@@ -16,7 +16,7 @@
 //!
 //! Not specified: Raft itself, the lanes during a membership change, keys, latches, range moves, large revisions,
 //! the cores of a member (they change their role together), and time. Only safety is checked.
-//! Writes and control records differ only in their content, so both are just *records*.
+//! Writes and control records differ only in their content, so both are just records.
 //!
 //! **Invariant.** With all rules, every property holds. Without any one [`Rule`], one fails.
 //! **It must not know** any other crate of cored: it is a second, independent statement of the

@@ -1,5 +1,5 @@
 //! Raft, reduced to its guarantees. A lane is the log of its latest leader and a commit index.
-//! There are no votes or messages: a new leader may have *any* log with all committed entries.
+//! There are no votes or messages: a new leader may have **any** log with all committed entries.
 
 use std::fmt::{self, Debug, Formatter};
 use std::hash::{Hash, Hasher};

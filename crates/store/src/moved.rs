@@ -1,7 +1,7 @@
 //! How a shard's indexes of leased keys and of watchers follow a range move (R10).
 //!
 //! Dividing an index would take time in proportion to its size, while writes wait. The old owner
-//! therefore *seals* it: the index becomes immutable, and each of the two owners reads it within
+//! therefore seals it: the index becomes immutable, and each of the two owners reads it within
 //! its own range, beside an index of its own that takes the changes. Each owner then *adopts* the
 //! sealed entries into its own index, a few per turn, and the last one frees the sealed index in
 //! the same way.

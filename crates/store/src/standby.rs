@@ -160,7 +160,7 @@ impl SourceRecord {
     }
 }
 
-/// Returns the member ID to put in a *fence*: 48 bits of `random`, and 16 bits of `FENCE_MARK`. A fence
+/// Returns the member ID to put in a fence: 48 bits of `random`, and 16 bits of `FENCE_MARK`. A fence
 /// is an alarm that a standby raises in its source, to stop all writes there before it takes over.
 ///
 /// A fence is raised and logged as a `CORRUPT` alarm, because no other alarm stops all writes in

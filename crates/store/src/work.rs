@@ -1,5 +1,5 @@
 //! Measures the CPU work of a request as it runs, so that the request pauses when it has used one
-//! turn's budget, and fails when it exceeds its total budget. The meter is then *exhausted*.
+//! turn's budget, and fails when it exceeds its total budget. The meter is then exhausted.
 //!
 //! The unit of work is the *key visit*: the time to read one key, about 100 ns. Names abbreviate it
 //! to `keys` or `visits`. Internally a meter counts bytes, so that it can charge less than a key

@@ -5,9 +5,10 @@
 //! with 45 MiB of live blocks thus kept 95 MiB.
 //!
 //! A new mapping must be faulted in and zeroed, though, and a checkpoint replaces every block of the
-//! index by one of nearly the same size. So a few freed mappings are kept as *spares*. All mappings
-//! have room for the largest block, and only the pages that a block covers are resident. Any spare
-//! therefore serves any request, and the one with the closest size saves the most.
+//! index by one of nearly the same size. So a few freed mappings are kept for reuse, as
+//! *spare mappings*. All mappings have room for the largest block, and only the pages that a block
+//! covers are resident. Any spare therefore serves any request, and the one with the closest size
+//! saves the most.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, TryLockError};

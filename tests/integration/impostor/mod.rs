@@ -1,8 +1,9 @@
 //! A cluster, its standby and its archiver, while impostors take their addresses. `docs/proof.md`
 //! describes the test and its environment variables.
 //!
-//! A *round* starts everything anew, and takes each [`Action`] once. Its seed decides their order and
-//! their details, but not the timing of the processes. After each action, everything must work again.
+//! Each round of the test starts everything anew, and takes each [`Action`] once. Its seed decides
+//! their order and their details, but not the timing of the processes. After each action,
+//! everything must work again.
 
 mod archive;
 mod faults;

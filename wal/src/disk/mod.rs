@@ -1,6 +1,6 @@
-//! The [`Disk`] trait: block I/O on a log's numbered files (*segments*), with completions that
+//! The [`Disk`] trait: block I/O on a log's numbered files (segments), with completions that
 //! report durability. It knows nothing about the log's format. A segment that is no longer needed
-//! is *retired*: its file is removed, or kept as a *spare* for a later segment. Creating or
+//! is *retired*: its file is removed, or kept as a *spare segment* for reuse. Creating or
 //! retiring a segment is a background *job*, which takes several file operations.
 //!
 //! Production uses `direct`, the simulation uses `testing::MemoryDisk`.

@@ -1,4 +1,4 @@
-//! Handling of a full disk. The next segment is created (*prepared*) ahead of time. If there is no
+//! Handling of a full disk. The next segment is created (prepared) ahead of time. If there is no
 //! space for it, the log continues in the current segment and retries the creation. Records that do
 //! not fit wait in memory. Running out of file descriptors is handled the same way.
 

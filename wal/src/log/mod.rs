@@ -1,12 +1,12 @@
-//! The open log. It batches records into *groups*, one for each disk write, and tracks which
+//! The open log. It batches records into groups, one for each disk write, and tracks which
 //! records are durable. It knows neither how the disk performs I/O nor what records contain.
 //!
-//! - A record is numbered by its *sequence*, and stored as one or more checksummed *frames*.
+//! - A record has a sequence number, and is stored as one or more checksummed frames.
 //! - Every frame stores `acked_through`, the latest durable sequence when it was written. An idle
-//!   log writes a *seal*, an empty frame, so that recovery can tell that its last records were
-//!   durable.
-//! - A *segment* is one file of the log. It is *prepared* (created) before the log needs it, and
-//!   *recycled* once the caller no longer needs its records (see `recycle_below`).
+//!   log writes a *seal frame*, which is empty, so that recovery can tell that its last records
+//!   were durable.
+//! - A *WAL segment* is one file of the log. It is prepared (created) before the log needs it,
+//!   and *recycled* once the caller no longer needs its records (see `recycle_below`).
 //! - A segment's *head* is its first write, which repeats the *carried state* (see `set_carry`).
 //!
 //! This file has the interface. `writes` starts and completes disk writes, `open` makes the
@@ -381,10 +381,10 @@ impl<D: Disk> Log<D> {
         oldest.copied().unwrap_or(self.current.header.segment)
     }
 
-    /// Recycles the segments below `segment` in the background, and returns how many. To *recycle*
-    /// or *retire* a segment is to remove its file, or to keep the file as a *spare* for a later
-    /// segment. A segment is not recycled as long as it may hold the only durable copy of some
-    /// carried state.
+    /// Recycles the segments below `segment` in the background, and returns how many. To recycle or
+    /// retire a segment is to remove its file, or to keep the file as a spare for a later segment.
+    /// A segment is not recycled as long as it may hold the only durable copy of some carried
+    /// state.
     pub fn recycle_below(&mut self, segment: u64) -> Result<usize, Error> {
         self.check()?;
         let headed = self.segments.headed;

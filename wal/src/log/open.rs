@@ -69,7 +69,7 @@ pub(super) fn retire_small_segments<D: Disk>(
     Ok(())
 }
 
-/// Removes a segment whose number will be used again. Its file must not become a *spare* (a file
+/// Removes a segment whose number will be used again. Its file must not become a spare (a file
 /// kept for reuse): a spare keeps the number in its name, so it could collide with the files of the
 /// new segment. Turning spares off also removes the existing ones.
 fn remove<D: Disk>(disk: &mut D, segment: u64) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Chooses the size of new segments and the total size of the *spare* files, which are kept for
+//! Chooses the size of new segments and the total size of the spare files, which are kept for
 //! reuse. Both adapt to the bytes written per *cycle*, the interval between two of the caller's
 //! checkpoints.
 //!

@@ -1,4 +1,4 @@
-//! A log's write offset and counters. A *group* is the batch of records in one disk write.
+//! A log's write offset and counters. A group is the batch of records in one disk write.
 
 /// The offset at which the next group will be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,6 +1,6 @@
 //! Reassembles frames into records during recovery. Each frame has the previous one's checksum, so
-//! they form a *chain*. A record is *open* from its first frame until its last one has been read.
-//! The module `record` defines groups, seals and `acked_through`; `Log::set_carry` explains
+//! they form a *checksum chain*. A record is open from its first frame until its last one has been
+//! read. The module `record` defines groups, seals and `acked_through`; `Log::set_carry` explains
 //! carried state.
 
 use std::ops::Range;

@@ -1,6 +1,6 @@
 //! Recovery: reads a log from its oldest segment, finds its end, and distinguishes a torn tail (an
 //! incomplete last write) from corruption. It never writes, but returns the blocks that must be
-//! zeroed before the log is appended to. A record is stored as one or more *frames*, and a *group*
+//! zeroed before the log is appended to. A record is stored as one or more frames, and a group
 //! is the frames of one disk write.
 //!
 //! Frames form a chain: each contains the previous frame's checksum, and is valid only in the
@@ -28,17 +28,17 @@
 //!   between two samples.
 //!
 //! **Why a discarded tail never reappears.** `RecoveredState::voids` covers all blocks after the
-//! end that contain their segment's *tag*, the value that marks its frames (see `segment::Key`).
-//! The log durably zeroes them before it accepts a record, and continues at the next block. If the
-//! power fails during zeroing, some of these blocks remain. None of them continues the chain, so
-//! the next recovery discards them again.
+//! end that contain their segment's *frame tag*, the value that marks its frames (see
+//! `segment::Key`). The log durably zeroes them before it accepts a record, and continues at the
+//! next block. If the power fails during zeroing, some of these blocks remain. None of them
+//! continues the chain, so the next recovery discards them again.
 //!
 //! The block in which the chain ends is never overwritten, so a torn frame may remain in the rest
 //! of that block. Such a frame cannot become complete later: its missing part would lie in the
 //! following blocks, and a group written there starts with its own frames.
 //!
 //! The last recovered records may be readable without being durable. `Log::open` therefore syncs
-//! them and writes a *seal*, an empty frame whose `acked_through` covers them.
+//! them and writes an empty seal frame whose `acked_through` covers them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

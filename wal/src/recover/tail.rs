@@ -1,6 +1,6 @@
-//! Examines the *tail*: the bytes after the last frame of the checksum chain. It is empty, holds a
-//! torn write, or holds valid frames which prove that records reported durable are missing. The
-//! parent module defines the chain, `acked_through` and a segment's tag.
+//! Examines the *log tail*: the bytes after the last frame of the checksum chain. It is empty,
+//! holds a torn write, or holds valid frames which prove that records reported durable are missing.
+//! The parent module defines the chain, `acked_through` and a segment's tag.
 
 use super::{Chain, RecoveredState, TornTail, Void, Window, read};
 use crate::buffer::{BLOCK_BYTES, Buffer};

@@ -148,7 +148,7 @@ impl MemoryDisk {
         self.lock().operations
     }
 
-    /// The operations that may complete next: all writes, and the oldest *job* (a `prepare` or a
+    /// The operations that may complete next: all writes, and the oldest job (a `prepare` or a
     /// `retire`). Jobs complete in order.
     pub fn in_flight(&self) -> Vec<InFlight> {
         let state = self.lock();

@@ -1,5 +1,5 @@
-//! Corruption of a cleanly closed log, whose final frame (the *seal*) marks all records as durable.
-//! Whichever byte changes, opening must therefore either return every record or fail.
+//! Corruption of a cleanly closed log, whose final frame (the seal frame) marks all records as
+//! durable. Whichever byte changes, opening must therefore either return every record or fail.
 
 use std::thread;
 

@@ -1,5 +1,5 @@
 //! Tests the order in which concurrent writes become durable, how records are batched, and the
-//! *seal*: the empty frame with which an idle log marks its last records as durable.
+//! seal frame: the empty frame with which an idle log marks its last records as durable.
 
 use cored_wal::testing::{Crash, InFlight, MemoryDisk, Pace};
 use cored_wal::{Options, Sequence};

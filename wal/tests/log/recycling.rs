@@ -1,4 +1,4 @@
-//! Tests the reuse of segment files. Their old content must never reappear, and *carried state*
+//! Tests the reuse of segment files. Their old content must never reappear, and carried state
 //! (see `Log::set_carry`), which is repeated at the head of each segment, must never be lost.
 
 use cored_random::Random;

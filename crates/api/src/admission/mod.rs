@@ -196,8 +196,8 @@ impl Api {
         self.verdict_of_source(call, Method::MemberList).await.unwrap_or(permitted)
     }
 
-    /// Checks that the caller has the root role *now*. This member may have missed `auth enable`, a
-    /// revoked role or a changed password, so its own verdict is not enough (R13).
+    /// Checks that the caller has the root role **now**. This member may have missed `auth enable`,
+    /// a revoked role or a changed password, so its own verdict is not enough (R13).
     pub(crate) async fn authorize_root(
         &self,
         caller: &Caller,

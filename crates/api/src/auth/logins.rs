@@ -1,6 +1,6 @@
 //! Bounds the logins in progress on a member, from their first byte until their response. A client
 //! that logs in has no identity yet, so a limit that rejects newcomers would let anyone lock it out.
-//! Instead, a login of the address and connection with the most is *evicted* (rejected).
+//! Instead, a login of the address and connection with the most is evicted (rejected).
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard};

@@ -1,6 +1,6 @@
-//! Serves ranges that are too large to read in one turn. The range is read in *slices*, one engine
+//! Serves ranges that are too large to read in one turn. The range is read in slices, one engine
 //! request each, at a revision that is pinned against garbage collection. There are two passes over
-//! the *rows* (key-value pairs): one to compute the response length for the gRPC frame header, and
+//! the rows (key-value pairs): one to compute the response length for the gRPC frame header, and
 //! one while the client receives them. Even the largest response thus needs little memory, and
 //! other clients are served between slices. [`Sorter`] handles sort orders other than key order.
 

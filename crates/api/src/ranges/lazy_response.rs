@@ -1,4 +1,4 @@
-//! Assembles a response from *parts*: bytes that are already encoded, and ranges whose rows
+//! Assembles a response from bytes that are already encoded, and from ranges whose rows
 //! (key-value pairs) are read only while the response is sent. The response's length is known in
 //! advance, and it needs little memory regardless of size.
 

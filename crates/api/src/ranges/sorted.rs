@@ -1,9 +1,9 @@
 //! Sorts a range of any size in bounded memory by rereading it at its pinned revision.
 //!
 //! The first pass splits the range into chunks of about 1 MiB and records each chunk's first row in
-//! sort order. Each later pass fills a bounded buffer, the *window*, with the next rows to return.
-//! It visits the chunks in order of their first rows, and stops at the first chunk that cannot
-//! contribute. Below, numbers are sort values and `x` is a visit:
+//! sort order. Each later pass fills a bounded buffer, the *sort window*, with the next rows to
+//! return. It visits the chunks in order of their first rows, and stops at the first chunk that
+//! cannot contribute. Below, numbers are sort values and `x` is a visit:
 //!
 //! ```text
 //! chunks, in key order   [5 9]  [1 3]  [2 8]      a window of 2 rows

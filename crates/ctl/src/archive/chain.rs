@@ -10,9 +10,9 @@
 //! encrypted ones. So each change file states its source, its number and the SHA-256 of its predecessor,
 //! and a snapshot counts only if a change file has its SHA-256.
 //!
-//! Linked files are a *run*. The archiver links a file only if it has verified that its source has the
-//! keys of the run so far, and otherwise begins a new run, with a snapshot. A restore reads one run,
-//! so it has one history, even if two forks of the source share an identity.
+//! Linked files are an *archive run*. The archiver links a file only if it has verified that its
+//! source has the keys of the run so far, and otherwise begins a new run, with a snapshot. A
+//! restore reads one run, so it has one history, even if two forks of the source share an identity.
 //!
 //! Only the removal of snapshots, or of the latest or the oldest change files, cannot be noticed. What is
 //! left is then an archive with fewer points.

@@ -1,5 +1,5 @@
 //! Converts an etcd data directory in place, at startup. `etcd_directory` decides whether that
-//! is safe. The *placeholder* is a file that takes the place of etcd's database, so that etcd
+//! is safe. The *placeholder file* takes the place of etcd's database, so that etcd
 //! cannot start on the converted directory. The new data is [staged](crate::staging) like any other:
 //!
 //! ```text

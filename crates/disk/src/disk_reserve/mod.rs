@@ -1,7 +1,7 @@
 //! The disk reserve: space that is set aside for when the disk fills up.
 //!
 //! The reserve is a preallocated file named `reserve`, managed by a dedicated thread. When a log or
-//! a checkpoint hits a full disk, the file is *released* (deleted) so that both can continue, and
+//! a checkpoint hits a full disk, the file is released (deleted) so that both can continue, and
 //! core 0 reports the full disk to the engine. Once there is enough free space the file is
 //! recreated, and the disk no longer counts as full.
 //!

@@ -2,8 +2,8 @@
 //!
 //! A volume that is over its limit stalls all writes, often until a period of 100 ms ends. A log
 //! writes as often as it can, so most records would wait for most of a period. With a limit, each
-//! operation therefore takes a *slot*, and the next one waits until that is over. A log's groups
-//! then become larger.
+//! operation therefore takes a *time slot*, and the next one waits until that is over. A log's
+//! groups then become larger.
 //!
 //! The logs have one sequence of slots, and the files another: checkpoints, and the creation and
 //! removal of segments. So a log waits for files only if it outruns the creation of its next

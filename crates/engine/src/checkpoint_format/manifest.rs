@@ -1,6 +1,6 @@
 //! The checkpoint manifest: revision, per-lane cuts, control state, blocks and segments.
 //!
-//! A *block* holds a sorted run of the index, and a *segment* holds values. The manifest has one
+//! A block holds a sorted run of the index, and a segment holds values. The manifest has one
 //! entry for each block and each segment. An entry's `file` is the number of the checkpoint that
 //! wrote the block or segment.
 //!

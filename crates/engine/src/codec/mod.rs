@@ -12,7 +12,7 @@
 //! outcome     on success: 0, revision, body. On failure: the error, whose tag is never 0
 //! ```
 //!
-//! A Raft message's *kind* is its message type, and its *mask* says which fields are present. It
+//! A Raft message's kind is its message type, and its mask says which fields are present. It
 //! omits sender and recipient, which the connection implies. Passwords are only ever sent as
 //! hashes.
 

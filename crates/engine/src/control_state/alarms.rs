@@ -47,7 +47,7 @@ impl Alarms {
         self.of(alarm as i32).next().is_some()
     }
 
-    /// Whether a standby cluster has *fenced* this cluster: raised an alarm that stops all writes
+    /// Whether a standby cluster has fenced this cluster: raised an alarm that stops all writes
     /// here, so that the standby can take over.
     pub fn is_fenced(&self) -> bool {
         self.logged().any(|(alarm, member_id)| is_fence(&pb::AlarmMember { member_id, alarm }))

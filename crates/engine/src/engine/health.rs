@@ -1,4 +1,4 @@
-//! The engine's view of its member's health, from which the server derives the *conditions*: the
+//! The engine's view of its member's health, from which the server derives the conditions: the
 //! problems that it reports to operators.
 
 use cored_proto::coredpb::RosterEntry;

@@ -1,8 +1,8 @@
-//! Processes the output of this core's Raft groups (raft-rs *readies*): hands their records to the
+//! Processes the output of this core's Raft groups (raft-rs readies): hands their records to the
 //! drive loop for logging, and sends their messages, holding back those that need durable records.
 //!
-//! A *record* here is a record of the WAL: a Raft entry, or a lane's *hard state* (its term, vote
-//! and commit index). To *acknowledge* a ready is to tell its group that its records are durable.
+//! A WAL record holds a Raft entry, or a lane's *hard state* (its term, vote and commit index). To
+//! acknowledge a ready is to tell its group that its records are durable.
 //!
 //! A hard state can also carry the member's watermark W. A restarted member applies its entries
 //! only up to the W in its logs, because a commit does not show that the leader has applied the

@@ -1,9 +1,10 @@
 //! Connects this core's watch hub to the shards. The hub owns the watch streams of the core's
 //! clients and requests their events from the shards.
 //!
-//! Two markers can stand in for events. A *placeholder* replaces the events of a large revision
-//! (R12), which its watchers read from the history. An *overflow marker* tells its watchers that
-//! there are too many events to queue, so they must catch up from the history and register again.
+//! Two markers can stand in for events. A *placeholder event* replaces the events of a large
+//! revision (R12), which its watchers read from the history. An *overflow marker* tells its
+//! watchers that there are too many events to queue, so they must catch up from the history and
+//! register again.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ use crate::engine::{
     turn::{Effect, Effects},
 };
 
-/// Limits the *deliveries* (one per event and watcher) that are queued in the hub until the
+/// Limits the deliveries (one per event and watcher) that are queued in the hub until the
 /// watermark reaches them. The limit is this many times `Limits::turn_deliveries`, the budget of
 /// one turn. Events with few watchers are queued even above the limit.
 const PENDING_TURNS: usize = 4;

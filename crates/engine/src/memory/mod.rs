@@ -1,7 +1,7 @@
 //! A member's memory: the [plan](MemoryPlan) that divides it, and how the replicated data is compared
 //! with its budgets. Nothing here measures anything, so that a simulation is deterministic.
 //!
-//! *Stored* data is the checkpoint's index, the leases with their keys, the users and the limits.
+//! *Stored data* is the checkpoint's index, the leases with their keys, the users and the limits.
 //! *New versions* are those that no checkpoint has yet.
 
 mod plan;

@@ -2,7 +2,7 @@
 //! control records, can be advanced with one `fetch_add` and read with one load.
 //!
 //! The word is `revision + 2³² · others`, modulo 2⁶³, where `others` counts the control records.
-//! Many positions thus share a word. Decoding picks the position nearest to a *reference* position,
+//! Many positions thus share a word. Decoding picks the position nearest to a *reference position*,
 //! which stays close to the watermark. That is unambiguous, because every position in use is less
 //! than 2³⁰ records from the reference.
 

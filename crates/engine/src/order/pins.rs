@@ -1,10 +1,10 @@
-//! Pins revisions for reads that last longer than one turn. Garbage collection and checkpoints keep
-//! every version visible at a pinned revision. This module does not know which keys are read, or
-//! for how long. When the store reaches its quota, or memory or disk run out, the readers' pins below the
-//! latest compaction are [revoked](Pins::give_way).
+//! A read that lasts longer than one turn *pins* its revision. Garbage collection and checkpoints
+//! keep every version visible at a pinned revision. This module does not know which keys are read,
+//! or for how long. When the store reaches its quota, or memory or disk run out, the readers' pins
+//! below the latest compaction are [revoked](Pins::give_way).
 //!
-//! *Garbage* is the versions that a compaction has discarded, but that still take up space. To
-//! *collect* them is to remove them.
+//! Garbage is the versions that a compaction has discarded, but that still take up space. To
+//! collect them is to remove them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};

@@ -3,11 +3,12 @@
 //!
 //! A quota is a number of bytes, and a negative one means no limit. There are three:
 //!
-//! - The member's *own* quota is what it was started with.
-//! - The *cluster's* quota follows from the own quotas of the voters (see the engine's
+//! - The member's *own quota* is what it was started with.
+//! - The *cluster quota* follows from the own quotas of the voters (see the engine's
 //!   `coordinator::quota`). Only this one raises the alarm, or rejects another member's write.
-//! - The quota *in force* limits the writes of this member's clients. It is the cluster's, unless an
-//!   operator has stated a lower one for this member. Until the cluster has one, it is the own quota.
+//! - The *quota in force* limits the writes of this member's clients. It is the cluster's, unless
+//!   an operator has stated a lower one for this member. Until the cluster has one, it is the own
+//!   quota.
 
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};

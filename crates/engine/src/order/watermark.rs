@@ -5,7 +5,7 @@
 //! It becomes visible when the [watermark](Order::position) W reaches it: every record up to W is
 //! finished. See R1, R2 and R6 in `docs/design.md`.
 //!
-//! `Order` also holds the epoch that this member *serves*, that is, leads. It also gives access to
+//! `Order` also holds the epoch that this member serves, that is, leads. It also gives access to
 //! the other state that the cores share.
 
 use std::sync::atomic::{

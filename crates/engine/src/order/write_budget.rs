@@ -2,7 +2,7 @@
 //! and does not know how the coordinator has chosen it.
 //!
 //! A write reserves its bytes, and gets the sum of all earlier reservations as its *ticket*. Time
-//! *grants* bytes, and a write may start once the grants have passed its ticket:
+//! grants bytes, and a write may start once the grants have passed its ticket:
 //!
 //! ```text
 //!   started  │ started │   waits   │ waits │

@@ -9,12 +9,12 @@
 //!
 //! Position `3+2` is revision 3 after two control records. Here, 6+2 is void because 5+2 was lost.
 //!
-//! Positions have no gaps, so there is one rule: *take the record with the next position*. If an
+//! Positions have no gaps, so there is one rule: **take the record with the next position**. If an
 //! epoch lost a record, the merge stops there until the next epoch record arrives, which is the
 //! only record that can follow (R6). Taking the epoch record skips the remaining records of earlier
 //! epochs in all lanes. Nothing else is needed to void them.
 //!
-//! Here, to *take* a record is to add it to the merged order, not to take a position from the
+//! Here, to take a record is to add it to the merged order, not to take a position from the
 //! counter. An epoch's number is the Raft term of its entries.
 //!
 //! Core 0 runs the [`Merge`], and receives the committed entries of all lanes.

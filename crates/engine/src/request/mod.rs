@@ -2,7 +2,7 @@
 //! member, so the other modules assume that it is well-formed. `table` declares all requests,
 //! with the macros in `declare`. `slice` has the types for reading a large range in slices.
 //!
-//! A *row* of a reply is one `KeyValue`. *Garbage* is the versions that a compaction has made
+//! A row of a reply is one `KeyValue`. Garbage is the versions that a compaction has made
 //! unreadable but that are still stored.
 
 #[macro_use]

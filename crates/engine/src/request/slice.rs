@@ -2,8 +2,8 @@
 //!
 //! [`ReadLimits`] bounds what a core reads in one step, that is, without interruption. A larger
 //! range is read in *slices*: a series of requests that take one step each. All slices read at one
-//! revision, which is *pinned* so that garbage collection keeps its versions. Each slice returns
-//! the key at which the next one starts. A *row* is one `KeyValue`.
+//! revision, which is pinned so that garbage collection keeps its versions. Each slice returns
+//! the key at which the next one starts. A row is one `KeyValue`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -91,7 +91,7 @@ pub struct Slice {
     /// Encoded rows end with the one that reaches this size.
     pub bytes_max: usize,
     pub output: SliceOutput,
-    /// Whether the caller has reserved memory for *large* rows, which exceed 4 MiB; see
+    /// Whether the caller has reserved memory for *large rows*, which exceed 4 MiB; see
     /// [`SliceReply::has_large_row`].
     pub allows_large_rows: bool,
 }

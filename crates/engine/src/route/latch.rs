@@ -6,7 +6,7 @@
 //! includes its leases in its first claim. A revocation claims its leases in all shards before it
 //! claims any key. A single-shard write waits like a first claim, but never holds a latch.
 //!
-//! To prevent starvation, an operation's *first* claim also queues behind earlier conflicting
+//! To prevent starvation, an operation's *first claim* also queues behind earlier conflicting
 //! claims that are still waiting. Its later claims do not, because the waiting claims may be
 //! blocked by a latch that this operation already holds.
 //!
@@ -15,7 +15,7 @@
 //! of that key can only wait for a still higher key. Keys thus ascend along every chain of waiting
 //! operations, so there are no cycles. A revocation can hold a lease while it waits for a lease in
 //! another shard. Only one revocation waits at a time, so the holder there is a transaction, which
-//! waits only for keys. The other revocations only *try* their claims, and never wait.
+//! waits only for keys. The other revocations only try their claims, and never wait.
 //!
 //! Clients can cause any number of claims to wait, so nothing scans the queue: conflicts are found
 //! through an index, and a waiting claim is rechecked only when its blocker is released.

@@ -58,7 +58,7 @@ impl RangeMap {
         lane
     }
 
-    /// The index of the *slot*, one of the map's own ranges, that contains `key`.
+    /// The index of the slot (one of the map's own ranges) that contains `key`.
     fn slot_of(&self, key: &[u8]) -> usize {
         self.starts[1..].partition_point(|(start, _)| start.as_ref() <= key)
     }

@@ -1,7 +1,7 @@
 //! Evaluates a write request against the latest versions, producing changed keys, a redo record and
 //! a reply. A rejected request changes nothing.
 //!
-//! A *redo record* holds the result of a write, and is logged in the shard's lane. A *kept* value
+//! A *redo record* holds the result of a write, and is logged in the shard's lane. A kept value
 //! is an existing value that a put with `ignore_value` stores again.
 
 use bytes::Bytes;

@@ -236,7 +236,7 @@ impl Shard {
         // The lease index refers to long keys inside the old checkpoint's blocks, which keeps those
         // blocks in memory. `update_indexes` must therefore visit the keys again.
         //
-        // A new checkpoint can be swapped in by steps, in key order. It is *partial* until the last
+        // A new checkpoint can be swapped in by steps, in key order. It is partial until the last
         // step. A partial one replaces only blocks from `earlier.merged_end()` on, where the
         // previous step ended. Skip the keys before that, so that the replaced blocks are freed
         // sooner.

@@ -2,7 +2,7 @@
 //! Range rows are encoded directly into the response.
 //!
 //! A range is read in one step (one item of a turn's work) if it fits in [`ReadLimits`]. A larger
-//! one fails with [`RangeTooLarge`], and is then read in *slices*, one per step.
+//! one fails with [`RangeTooLarge`], and is then read in slices, one per step.
 //!
 //! If a value is [not in memory](cored_store::mvcc::Store::read_value), the read continues in order
 //! to find the other values that it lacks. Its result is then incomplete, and it runs again once

@@ -17,7 +17,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 pub use client_address::ClientAddress;
 pub use connection_rate::ConnectionRate;
 
-/// A queue of items with unique keys `K`. Each item belongs to an *owner* `O`, such as a client,
+/// A queue of items with unique keys `K`. Each item belongs to an owner `O`, such as a client,
 /// and owners are served round-robin. Owners can be nested, and each level is served round-robin.
 ///
 /// Every method but [`FairQueue::extract`] takes logarithmic time.

@@ -4,7 +4,7 @@
 //! An event is anything that the [statistics](crate::statistics) count, so a new variant of a
 //! message or record is covered without a change here. A trigger fires in two ways:
 //!
-//! - The seed *arms* a few kinds of events, each with one fault that then follows it repeatedly.
+//! - The seed arms a few kinds of events, each with one fault that then follows it repeatedly.
 //! - Any kind can fire with any fault while it is still rare in this run.
 //!
 //! Many bugs need a second fault while the first one lasts, so one that fires may schedule another.

@@ -1,7 +1,7 @@
 //! A shard's index of the keys attached to each lease.
 //!
-//! A key is *long* if it has more than `Limits::copied_key_bytes` bytes. To *share* a long key is
-//! to refer to its bytes in the current checkpoint, instead of keeping a copy.
+//! A *long key* has more than `Limits::copied_key_bytes` bytes. The index shares the bytes
+//! of a long key with the current checkpoint, instead of keeping a copy.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;

@@ -1,7 +1,8 @@
-//! A store's side of checkpointing: freezing the active layer, and swapping in the new checkpoint.
-//! A freeze seals the active layer. The layers that are sealed at that moment are *frozen*: they are
-//! the input of the build. During the build, a *partial* checkpoint can replace the old one. It
-//! includes the frozen versions only for the keys that sort before its `merged_end` key.
+//! A store's side of checkpointing: freezing the active layer, and the *swap* that replaces the
+//! frozen layers with the new checkpoint. A *freeze* seals the active layer. The layers that are
+//! sealed at that moment are the *frozen layers*: they are the input of the build. During the
+//! build, a partial checkpoint can replace the old one. It includes the frozen versions only for
+//! the keys that sort before its `merged_end` key.
 //!
 //! ```text
 //! step                         replaces                        with

@@ -1,5 +1,6 @@
-//! The HashKV digest, which matches etcd's for the same history, and a stronger digest of the same
-//! inputs that members compare with each other. HashKV covers these bytes:
+//! A *digest* is a hash of all versions up to a revision. This file has the HashKV digest, which
+//! matches etcd's for the same history, and a stronger digest of the same inputs that members
+//! compare with each other. HashKV covers these bytes:
 //!
 //! ```text
 //! bytes                      when

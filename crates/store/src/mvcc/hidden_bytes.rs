@@ -1,4 +1,4 @@
-//! Size accounting for shadowed (*hidden*) values. When a layer writes a key that has a value in a
+//! Size accounting for shadowed (hidden) values. When a layer writes a key that has a value in a
 //! lower, immutable layer, that value stays stored but eventually becomes garbage. This table
 //! records its size under the key's slot ID, so that `Store::bytes_in_use` can exclude it.
 

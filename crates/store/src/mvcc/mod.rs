@@ -18,10 +18,10 @@
 //! All keys are in memory. The checkpoint's large values are on disk, and must be
 //! [read](Store::read_value).
 //!
-//! A version's *ID* is its revision and its index within that revision (the *sub-revision*). A
-//! deletion adds a *tombstone* version, and a key is *live* if its visible version is not a
+//! A *version ID* is a version's revision and its index within that revision (the *sub-revision*).
+//! A deletion adds a *tombstone* version, and a *live key* is one whose visible version is not a
 //! tombstone. *Garbage* is the versions that a compaction has made unreadable but that are still
-//! stored. It is removed up to a revision called the *collection bound*.
+//! stored. It is removed up to a revision called the collection bound.
 
 pub mod build;
 mod cache;

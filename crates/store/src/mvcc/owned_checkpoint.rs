@@ -1,7 +1,7 @@
 //! A store's view of the checkpoint, restricted to the key ranges that it owns.
 //!
-//! All of a member's stores share one checkpoint, which holds its keys in sorted *blocks*. While
-//! the next checkpoint is built, the shared one can be *partial*: it then also has the frozen
+//! All of a member's stores share one checkpoint, which holds its keys in sorted blocks. While
+//! the next checkpoint is built, the shared one can be partial: it then also has the frozen
 //! versions of the keys that the build has passed (see `freeze.rs`).
 
 use std::cmp::Ordering;

@@ -1,4 +1,4 @@
-//! Walks over a range's keys in all layers, and skips long runs of *dead* keys, those that are not
+//! Walks over a range's keys in all layers, and skips long runs of *dead keys*, those that are not
 //! live.
 //!
 //! A deleted key stays until a compaction, so in a range that is used as a queue, any number of

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! The revisions of two layers can overlap, but those of one key cannot: a key's versions in a
-//! layer are above *all* versions of the earlier layers that have this key.
+//! layer are above **all** versions of the earlier layers that have this key.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Counts a store's live keys and their bytes under each [limited prefix](crate::tenants), and adds
-//! them to the prefix's *meters*, which sum the usage over all of the member's stores.
+//! them to the prefix's *usage meters*, which sum the usage over all of the member's stores.
 //!
-//! A *tally* is the store's part of the meters of one prefix. Every write updates it. A *scan*, which
+//! A *tally* is the store's part of the meters of one prefix. Every write updates it. A scan, which
 //! is spread over several turns, counts the keys that the store really has, and then corrects it:
 //!
 //! ```text

@@ -1,5 +1,6 @@
-//! Encoded writes, split into bounded chunks. A revision with several chunks is a *large revision*:
-//! each chunk is logged as a separate record, a *part*, and applied in a separate turn (R12).
+//! Encoded writes, split into bounded *chunks*. A revision with several chunks is a
+//! *large revision*: each chunk is logged as a separate record, a *part*, and applied in a separate
+//! turn (R12).
 
 use super::fields::{Field, number};
 use super::{PART, Part, Write, Writes, begin, begin_write};

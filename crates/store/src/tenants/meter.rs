@@ -1,4 +1,4 @@
-//! Measures how much of each limit is used on one member. A limit's *subject* is the user name or
+//! Measures how much of each limit is used on one member. A limit's subject is the user name or
 //! key prefix to which it applies.
 //!
 //! All cores share the meters. Except for `Meter::is_unknown`, the atomics do not synchronize any

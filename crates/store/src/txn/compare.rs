@@ -1,7 +1,7 @@
 //! Evaluates a transaction's compares row by row, so that the rows need not be available together.
 //! They can come from several shards in sequence, or from a scan that takes several turns. A
-//! compare's result so far is its *verdict*. A transaction's *condition* is that all of its own
-//! compares hold.
+//! compare's result so far is its *verdict*. A transaction's *branch condition* is that all of its
+//! own compares hold.
 
 use std::cell::LazyCell;
 use std::cmp::Ordering;

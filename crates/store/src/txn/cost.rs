@@ -2,8 +2,8 @@
 //! memory for the request and its response. The quota usage follows etcd's formula, and not the
 //! size that cored actually stores.
 //!
-//! One *unit* of work is the cost of a small single-key request. The module `work` uses a smaller
-//! unit, the cost of visiting one key, and so do the names here that end in `work_keys`.
+//! One *work unit* is the cost of a small single-key request. The module `work` uses a smaller
+//! unit, the key visit, and so do the names here that end in `work_keys`.
 
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;

@@ -2,7 +2,7 @@
 //!
 //! They implement [`State`], so the same evaluation code runs on them as on a single shard. Writes
 //! are buffered, to be logged and applied later. For a range that is deleted without `prev_kv`, no
-//! rows are gathered: its keys are only *listed*, as encoded tombstones.
+//! rows are gathered: its keys are only listed, as encoded tombstones.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Included, Unbounded};

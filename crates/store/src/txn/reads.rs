@@ -10,7 +10,7 @@
 //!
 //! Each shard receives the rows collected so far, so it knows how many more a limit allows and
 //! copies only rows that can end up in the response. For a range deleted without `prev_kv`, a shard
-//! copies no rows. It only *lists* the keys: it encodes their tombstones, one chunk per turn (R12).
+//! copies no rows. It only lists the keys: it encodes their tombstones, one chunk per turn (R12).
 //!
 //! A *visit* is one pass in one shard. It pauses when it has done a turn's [work](crate::work), and
 //! continues in the next turn. It also pauses at a row whose value must first be [read from the

@@ -1,4 +1,4 @@
-//! Selects the rows that a range request returns. A *row* is a live key with its value and
+//! Selects the rows that a range request returns. A row is a live key with its value and
 //! metadata. Rows are borrowed, so only those in the response are copied.
 
 use std::cmp::Ordering;

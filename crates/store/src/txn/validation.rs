@@ -1,7 +1,7 @@
 //! Validates the operations on a transaction's chosen branches, before anything is modified. Also
 //! measures the response and reads its values, so that execution cannot fail.
 //!
-//! A `path` lists the chosen branches (see [`Plan`]). A put *keeps* the key's existing value if it
+//! A `path` lists the chosen branches (see [`Plan`]). A put keeps the key's existing value if it
 //! has `ignore_value`, and its lease if it has `ignore_lease`.
 
 use std::cell::LazyCell;

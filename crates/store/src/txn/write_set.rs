@@ -1,7 +1,7 @@
 //! The keys that a transaction's operations have written so far.
 //!
 //! A request can have 60,000 operations, and a key can take a megabyte. Comparing or copying such a
-//! key for each of the other operations would be too slow. So the *endpoints* (starts and ends) of
+//! key for each of the other operations would be too slow. So the endpoints (starts and ends) of
 //! all written ranges are sorted once, without copying them. They divide the key space into
 //! numbered *cells*, and a set consists of intervals of cell numbers. The cost of a query then
 //! depends on the length of its own keys, and not on the keys of other operations.

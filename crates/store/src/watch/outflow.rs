@@ -1,6 +1,6 @@
 //! How much a stream may be sent, and what it is charged to its connection.
 //!
-//! A stream's *unread* bytes are the memory of the responses that the transport has not sent yet.
+//! A stream's *unread bytes* are the memory of the responses that the transport has not sent yet.
 //! They stay within the send window, as far as the connection has [spare](Account::spare) memory for
 //! that. A small amount is always allowed, so a stream waits for nothing but its own client.
 

@@ -20,8 +20,8 @@ pub struct Part {
     pub is_last: bool,
 }
 
-/// A *run*: one or more consecutive messages of a stream that differ only in their watch ID. Any
-/// single encoded message is a run too.
+/// A *message run*: one or more consecutive messages of a stream that differ only in their watch
+/// ID. Any single encoded message is a run too.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MessageRun {
     /// What the messages have in common: a `WatchResponse` that starts with its header and has no

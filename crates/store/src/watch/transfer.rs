@@ -1,4 +1,5 @@
-//! Sends a watcher a revision that exceeds its stream's window or one history read, in *parts*.
+//! Sends a watcher a revision that exceeds its stream's send window or one history read. The
+//! revision is read and encoded incrementally, as the client receives it.
 //!
 //! A client gets a revision in one message, or in fragments with nothing in between, and a message
 //! starts with its length. So the events of each message are read twice: once to measure them, and

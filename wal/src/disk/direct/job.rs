@@ -1,4 +1,4 @@
-//! Background file jobs: creating a segment, keeping a retired one for reuse (as a *spare*), or
+//! Background file jobs: creating a segment, keeping a retired one for reuse (as a spare), or
 //! removing it. Each job is a state machine that issues one operation at a time.
 //!
 //! ```text
@@ -12,7 +12,7 @@
 //! `.new` is the suffix of an incomplete file, which startup deletes.
 //!
 //! Unlinking a whole 64 MiB segment on ext4 with `discard` stalls all durable writes for 14 ms. Its
-//! blocks are therefore freed in small chunks (the *release* step), each synced before the next,
+//! blocks are therefore freed in small chunks (`Step::Release`), each synced before the next,
 //! and other jobs can run in between. After a crash, startup removes what is left.
 //!
 //! If a step up to and including the rename fails because the disk is full, the job unlinks its

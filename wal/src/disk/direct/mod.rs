@@ -1,10 +1,10 @@
 //! A log's files on a real disk. I/O goes through io_uring or a thread pool, with `O_DIRECT` if the
 //! file system supports it.
 //!
-//! The log's own writes (*group writes*) use `RWF_DSYNC`, so a completed write is durable.
-//! Background *jobs* create and remove files, or keep them for reuse as *spares* (see `job.rs`).
+//! The log's own writes (group writes) use `RWF_DSYNC`, so a completed write is durable.
+//! Background jobs create and remove files, or keep them for reuse as spares (see `job.rs`).
 //! Jobs run one at a time, concurrently with group writes. Freeing a removed file's blocks is
-//! *deferred* behind other jobs.
+//! deferred behind other jobs.
 //!
 //! **A killed process may still write.** Its last requests can reach the device after the next
 //! process has read the log. Each segment is therefore locked through the same open file

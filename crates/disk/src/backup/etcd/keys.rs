@@ -8,7 +8,7 @@ use cored_store::mvcc::checkpoint::{Contents, ValueSettings};
 use cored_store::mvcc::{REVISION_KEY_BYTES, TOMBSTONE, VersionRef};
 use cored_store::types::Revision;
 
-use super::{Error, Snapshot, position};
+use super::{Error, Snapshot, version_id};
 use crate::backup::key_value;
 
 /// A cursor over a snapshot's versions, grouped by key. See [`Snapshot::by_key`].
@@ -16,7 +16,7 @@ use crate::backup::key_value;
 pub struct ByKey<'a> {
     bytes: &'a [u8],
     keys: Vec<u8>,
-    /// Sorted by key, then by position.
+    /// Sorted by key, then by version ID.
     rows: Vec<Row>,
     next: usize,
     compacted: Revision,
@@ -91,7 +91,7 @@ impl<'a> ByKey<'a> {
         // the test is unambiguous.
         let is_tombstone = entry.get(REVISION_KEY_BYTES) == Some(&TOMBSTONE);
         let (place, value) = entry.split_at(REVISION_KEY_BYTES + usize::from(is_tombstone));
-        let ((modified, sub), _) = position(place).expect("the same bytes were read before");
+        let ((modified, sub), _) = version_id(place).expect("the same bytes were read before");
         let version = key_value::decode(value).expect("the same bytes were read before");
         let version = VersionRef { modified, sub, ..version };
         if is_tombstone { super::tombstone(&version) } else { version }

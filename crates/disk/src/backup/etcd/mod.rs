@@ -27,9 +27,9 @@
 //!                      17     1  't'    tombstones only
 //! ```
 //!
-//! A version's *position* is its pair of `main` and `sub`. A restore with `--bump-revision` leaves
-//! a placeholder entry with an empty value at the new revision. The placeholder is not a key
-//! version, but it determines the store revision.
+//! `main` and `sub` are a version's revision and sub-revision, and together its version ID. A
+//! restore with `--bump-revision` leaves a placeholder entry with an empty value at the new
+//! revision. The placeholder is not a key version, but it determines the store revision.
 
 mod keys;
 #[cfg(test)]
@@ -101,9 +101,9 @@ impl<'a> Snapshot<'a> {
             match entry.key {
                 // A scheduled compaction applies even if it never finished.
                 b"scheduledCompactRev" | b"finishedCompactRev" => {
-                    let (position, _) = position(entry.value)
+                    let (id, _) = version_id(entry.value)
                         .ok_or_else(|| invalid("meta", &entry, "not a revision"))?;
-                    compacted = compacted.max(position.0);
+                    compacted = compacted.max(id.0);
                 }
                 b"storageVersion" => {
                     version = Some(String::from_utf8_lossy(entry.value).into_owned());
@@ -158,7 +158,7 @@ impl<'a> Snapshot<'a> {
                 if bucket.key == b"key" {
                     // etcdutl counts the placeholder entry of a revision bump as an empty key.
                     let key = version(&entry)?.map_or(&[][..], |version| version.key);
-                    match key_position(&entry)? {
+                    match key_version_id(&entry)? {
                         (_, true) => live.remove(key),
                         (_, false) => live.insert(key),
                     };
@@ -171,8 +171,8 @@ impl<'a> Snapshot<'a> {
     /// The revision of the last entry, or 0 if there is none. The store revision is higher if a
     /// compaction has removed later entries.
     pub fn latest(&self) -> Result<Revision, Error> {
-        let latest = self.keys.last()?.as_ref().map(key_position).transpose()?;
-        Ok(latest.map_or(Revision::ZERO, |(position, _)| position.0))
+        let latest = self.keys.last()?.as_ref().map(key_version_id).transpose()?;
+        Ok(latest.map_or(Revision::ZERO, |(id, _)| id.0))
     }
 
     /// The index of the last Raft entry that etcd applied to the file, or 0 if none is recorded.
@@ -207,8 +207,8 @@ fn read_versions<'a>(
     let read = move |entry: Result<Entry<'a>, bbolt::Error>| {
         let entry = entry?;
         let Some(version) = version(&entry)? else { return Ok(None) };
-        // Entry order does not guarantee that positions strictly ascend: a put and a tombstone
-        // at the same position have different revision keys.
+        // Entry order does not guarantee that version IDs strictly ascend: a put and a tombstone
+        // at the same version ID have different revision keys.
         if std::mem::replace(&mut previous, version.id()) >= version.id() {
             return Err(invalid("key", &entry, "a put and a delete have the same position"));
         }
@@ -235,8 +235,8 @@ fn invalid(bucket: &'static str, entry: &Entry<'_>, why: &'static str) -> Error 
     Error::Entry { bucket, at: entry.at, why }
 }
 
-/// Parses a revision key into its position and tombstone flag.
-fn position(key: &[u8]) -> Option<(VersionId, bool)> {
+/// Parses a revision key into its version ID and tombstone flag.
+fn version_id(key: &[u8]) -> Option<(VersionId, bool)> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let (sub, suffix) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
     let tombstone = match suffix {
@@ -249,16 +249,16 @@ fn position(key: &[u8]) -> Option<(VersionId, bool)> {
     Some(((Revision(main), sub), tombstone))
 }
 
-fn key_position(entry: &Entry<'_>) -> Result<(VersionId, bool), Error> {
-    match position(entry.key) {
-        Some((position, tombstone)) if position.0 > Revision::ZERO => Ok((position, tombstone)),
+fn key_version_id(entry: &Entry<'_>) -> Result<(VersionId, bool), Error> {
+    match version_id(entry.key) {
+        Some((id, tombstone)) if id.0 > Revision::ZERO => Ok((id, tombstone)),
         _ => Err(invalid("key", entry, "not a revision")),
     }
 }
 
 /// Decodes an entry. Returns `None` for the placeholder entry of a revision bump.
 fn version<'a>(entry: &Entry<'a>) -> Result<Option<VersionRef<'a>>, Error> {
-    let ((modified, sub), tombstone) = key_position(entry)?;
+    let ((modified, sub), tombstone) = key_version_id(entry)?;
     if entry.value.is_empty() && !tombstone {
         return Ok(None);
     }
@@ -278,7 +278,7 @@ fn version<'a>(entry: &Entry<'a>) -> Result<Option<VersionRef<'a>>, Error> {
     Ok(Some(version))
 }
 
-/// Normalizes a tombstone to the store's form, which keeps only the key and position.
+/// Normalizes a tombstone to the store's form, which keeps only the key and version ID.
 fn tombstone<'a>(version: &VersionRef<'a>) -> VersionRef<'a> {
     VersionRef {
         value: Value::EMPTY,

@@ -1,6 +1,6 @@
 //! Defragmentation: a series of checkpoints, called *passes*, that continues until the files have
 //! almost no garbage. A file is *fragmented* if it has more than about 3 % of garbage, or is in an
-//! outdated format. A pass *empties* such a file by copying its live data to a new file. Each file
+//! outdated format. A pass empties such a file by copying its live data to a new file. Each file
 //! has the number of the checkpoint that wrote it. For example:
 //!
 //! ```text
@@ -63,7 +63,7 @@ impl Defragmentation {
     }
 
     /// Called when `built` replaces `previous`. Returns the result, or `None` if the
-    /// defragmentation continues. Either checkpoint may be *partial*: an intermediate result of a
+    /// defragmentation continues. Either checkpoint may be partial: an intermediate result of a
     /// build, which then continues. Only a complete checkpoint ends a pass.
     pub fn end_pass(
         &mut self,

@@ -17,7 +17,7 @@
 //! ```
 //!
 //! If many blocks have changed, the build replaces only some of them at a time, so that the index
-//! is not in memory twice. Each intermediate result is a *partial* checkpoint. The cores swap in a
+//! is not in memory twice. Each intermediate result is a partial checkpoint. The cores swap in a
 //! partial checkpoint too, but keep their frozen layers and logs. The build then continues.
 //!
 //! No step needs a quorum or depends on the member's role. `Freeze` and `Swap` wait only for keys

@@ -4,9 +4,9 @@
 //! Three quantities have a limit: the logs, the new versions, and the bytes that a checkpoint would
 //! reclaim. A shortage of memory or space lowers a limit.
 //!
-//! *New versions* are the key versions that are in memory and not yet in a checkpoint. *Growth* is
-//! their memory, and the bytes written to the logs. A checkpoint's *blocks* hold its index, and its
-//! *freeze* is the moment that fixes its contents.
+//! New versions are the key versions that are in memory and not yet in a checkpoint. *Growth* is
+//! their memory, and the bytes written to the logs. A checkpoint's blocks hold its index, and its
+//! freeze is the moment that fixes its contents.
 
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;

@@ -1,8 +1,8 @@
 //! The automatic compaction schedule, with etcd's two modes: periodic and revision.
 //!
-//! Periodic mode retains the history of the last *period* of time, and revision mode retains a
-//! number of revisions. At regular intervals, a *check* decides whether to compact. In periodic
-//! mode, each check also records the current revision as a *sample*, and a compaction uses the
+//! Periodic mode retains the history of the last period of time, and revision mode retains a
+//! number of revisions. At regular intervals, a check decides whether to compact. In periodic
+//! mode, each check also records the current revision as a sample, and a compaction uses the
 //! oldest sample.
 //!
 //! The caller passes in the time and the current revision, runs the compaction, and reports the

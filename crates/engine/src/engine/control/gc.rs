@@ -1,7 +1,7 @@
 //! Incremental removal of old versions after a compaction. The shards decide which versions are
 //! garbage.
 //!
-//! A read that lasts several turns *pins* its revision in `Pins`, which all cores share. Garbage
+//! A read that lasts several turns pins its revision in `Pins`, which all cores share. Garbage
 //! that is visible at a pinned revision stays until the pin is released or revoked.
 
 use cored_store::types::CoreId;

@@ -1,6 +1,6 @@
 //! Changes to alarms, users and roles, limits, the standby's state, and published member names and
 //! client URLs. Except for the names and URLs, the coordinator checks changes against the
-//! *proposed* state, which includes the records that are logged but not yet in effect.
+//! *proposed state*, which includes the records that are logged but not yet in effect.
 
 use std::sync::Arc;
 
@@ -123,7 +123,7 @@ impl ProposedState {
     /// or to the alarms that protect the data:
     ///
     /// - `NOSPACE` or `CORRUPT` for an actual member.
-    /// - The first *fence*: the alarm with which a standby stops writes here in order to take over.
+    /// - The first fence: the alarm with which a standby stops writes here in order to take over.
     fn has_room_for(&self, core: &Core, new: pb::AlarmMember) -> bool {
         if self.alarms.logged().count() < ALARMS_MAX {
             return true;

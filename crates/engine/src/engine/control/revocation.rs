@@ -3,7 +3,7 @@
 //! batch runs at a time.
 //!
 //! A transaction can hold a key of a lease for a long time. If the batch waited for that latch, one
-//! tenant could delay the expiry of everybody's locks. The *blocked* lease therefore steps aside, and
+//! tenant could delay the expiry of everybody's locks. The blocked lease therefore steps aside, and
 //! the batch goes on without it:
 //!
 //! ```text
@@ -67,7 +67,8 @@ pub struct LeaseRevocations {
     /// range move.
     is_under_way: bool,
     running: Option<RevocationBatch>,
-    /// Whether the running batch is the oldest blocked lease alone. Any other batch is *shared*.
+    /// Whether the running batch is the oldest blocked lease alone. Any other batch is a
+    /// *shared batch*.
     may_park: bool,
     /// While both kinds of batches have work, they alternate.
     is_oldest_next: bool,

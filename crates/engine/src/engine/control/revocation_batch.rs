@@ -10,7 +10,7 @@
 //! (end)    log the revocations, and hold all latches until W has passed those records
 //! ```
 //!
-//! A *claim* is a request to one shard for latches or keys. A round issues its claims one by one.
+//! A claim is a request to one shard for latches or keys. A round issues its claims one by one.
 //! They do not wait: a shard grants a claim immediately, or replies which part of it is blocked.
 //!
 //! An operation deletes each lease's keys in a separate revision. Revoking a lease without keys

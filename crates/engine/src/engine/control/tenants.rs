@@ -15,7 +15,7 @@ const COUNTED_KEYS_MAX: usize = 1024;
 
 impl Core {
     /// Rebuilds this core's tenants from the control state. A *tenant* is a user or a key prefix
-    /// with limits, and its *meters* measure its usage. `changes` has the limits that have just
+    /// with limits, and its meters measure its usage. `changes` has the limits that have just
     /// changed. Their rate meters are reset, so that usage under an old limit delays no request.
     ///
     /// Must be called at startup and whenever the limits change. If there are default limits, it

@@ -1,4 +1,4 @@
-//! The coordinator's reaction to *lost* values: those that are corrupt in this member's checkpoint.
+//! The coordinator's reaction to lost values: those that are corrupt in this member's checkpoint.
 //!
 //! ```text
 //! condition              action

@@ -3,10 +3,11 @@
 //! submodules handle corrupt values (`corruption`), full disks and memory (`full_members`), the
 //! cluster's quota (`quota`), and a standby's imports (`import`).
 //!
-//! An *operation* here is a [`ShardsOperation`]: work over all shards, such as a lease revocation,
-//! an import or `HashKV`. Operations and range moves wait for each other. Likewise, a move's
-//! *hand-over* (R10), which sends the keys to their new shard, excludes two steps of a checkpoint:
-//! the *freeze* of the versions to write, and the *swap* that replaces them with the checkpoint.
+//! In this module, an operation is a [`ShardsOperation`]: work over all shards, such as a lease
+//! revocation, an import or `HashKV`. Operations and range moves wait for each other. Likewise, a
+//! move's hand-over (R10), which sends the keys to their new shard, excludes two steps of a
+//! checkpoint: the freeze of the versions to write, and the swap that replaces them with the
+//! checkpoint.
 
 mod corruption;
 mod full_members;
@@ -394,7 +395,7 @@ impl Coordinator {
     }
 
     /// Whether the claims `op` belong to a range move, a lease revocation or an import, rather than
-    /// to a transaction. A *claim* is a request to one shard for latches or keys (R9).
+    /// to a transaction. A claim is a request to one shard for latches or keys (R9).
     pub(super) fn owns_operation(&self, op: ClaimId) -> bool {
         self.moves.is_operation(op)
             || self.leases.ends.is_operation(op)

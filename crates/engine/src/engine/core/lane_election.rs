@@ -1,6 +1,6 @@
 //! How lane 0's leader wins the other lanes (R5). In each lane, it first asks the other members for
 //! the entries that it lacks. Once its log is as up to date as a quorum's, it campaigns in the term
-//! that it won in lane 0. Each request to the other members starts a *round*, and rounds repeat
+//! that it won in lane 0. Each request to the other members starts a round, and rounds repeat
 //! until the lane is won or has a higher term.
 
 use std::collections::BTreeSet;

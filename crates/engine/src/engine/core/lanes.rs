@@ -1,4 +1,4 @@
-//! A core's lanes. Most are unused, so a turn visits only the *active* ones. Any mutable access
+//! A core's lanes. Most are unused, so a turn visits only the *active lanes*. Any mutable access
 //! makes a lane active, and it stays so until it has nothing left to do.
 
 use std::ops::{Deref, Index, IndexMut};

@@ -1,4 +1,4 @@
-//! The per-core side of leadership confirmation (R4). It gives requests *sequence numbers* in
+//! The per-core side of leadership confirmation (R4). It gives requests sequence numbers in
 //! arrival order, and holds each reply until a quorum has confirmed that this member led when the
 //! request arrived.
 //!

@@ -1,7 +1,7 @@
 //! What the leader has appended to a lane but not finished: this turn's batch of records,
 //! uncommitted entries, and positions that still hold back the watermark W (R2).
 //!
-//! A position is *finished* once its record is committed, and applied in all affected shards. A
+//! A position is finished once its record is committed, and applied in all affected shards. A
 //! *flight* tracks one unfinished position. The *bytes in flight* count something else: the entries
 //! that Raft has accepted but not committed.
 

@@ -9,7 +9,7 @@
 //! delivery       the reply goes to the client, or to the member that forwarded the request
 //! ```
 //!
-//! A *forwarded* request is one that another member has sent to this member. A request that this
+//! A forwarded request is one that another member has sent to this member. A request that this
 //! member has forwarded to the leader is called *sent* here. A reply is *held* for a confirmation,
 //! and a request is *held back* during a leadership transfer.
 
@@ -30,8 +30,8 @@ const FORWARDED: u64 = 1 << 63;
 /// Marks stop notices, with which a member tells its peers that it is shutting down.
 pub const STOP_NOTICE: u64 = 1 << 61;
 
-/// Writes up to this size are *small*. Small and large writes have separate limits, so that large
-/// writes cannot cause small writes to be throttled or rejected.
+/// Writes up to this size are *small writes*. Small and large writes have separate limits, so that
+/// large writes cannot cause small writes to be throttled or rejected.
 const SMALL_WRITE_BYTES: usize = 4096;
 
 /// The [`size_class`] of the other writes.

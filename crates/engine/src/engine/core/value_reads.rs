@@ -11,7 +11,7 @@
 //! A digest, or the reads of a transaction that holds its latches, continues where it stopped
 //! instead of starting again.
 //!
-//! *Small* operations (few values) and *large* operations have separate queues, which take turns
+//! *Small operations* (few values) and large ones have separate queues, which take turns
 //! sending disk reads. A large operation therefore delays a small one by about one disk read.
 //! Within a queue, the oldest operation sends all its reads first, so only about as many small
 //! operations hold values as there are reads in flight. The large operations together may hold

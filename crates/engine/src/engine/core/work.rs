@@ -1,13 +1,13 @@
 //! A core's one queue of work, and the meter that limits how much of it a turn does.
 //!
 //! *Work* is a request, a shard's read, or a message of a latching operation (R9). It comes from
-//! this core's clients, other cores, followers, and released latches. Its cost is measured in *key
-//! visits*, the time to visit one key, as in [`cored_store::work`].
+//! this core's clients, other cores, followers, and released latches. Its cost is measured in [key
+//! visits](cored_store::work).
 //!
 //! Running one item of work is a *step*, which starts only while the turn has budget left. A turn
-//! therefore exceeds its budget by at most one step, and the cost of a step is bounded too. *Timed*
-//! steps, such as a local client's request for one key, are limited by the clock instead, and use
-//! no budget.
+//! therefore exceeds its budget by at most one step, and the cost of a step is bounded too.
+//! *Timed steps*, such as a local client's request for one key, are limited by the clock instead,
+//! and use no budget.
 //!
 //! The queue has one FIFO per [`Class`], and the classes get equal shares of the work. A flood of
 //! expensive transactions thus delays a put or a list by one step, and not by the whole flood.

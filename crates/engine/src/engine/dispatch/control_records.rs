@@ -103,7 +103,7 @@ fn update_coordinator(
         // Run a turn to reject a queued membership change whose caller is no longer authorized.
         Control::Auth(_) if coordinator.members.has_waiting() => core.want_turn(),
         Control::Member(_) => members::publish_members(core, fx),
-        // The *fence* is the alarm that a standby raises in this cluster to take over from it.
+        // The fence is the alarm that a standby raises in this cluster to take over from it.
         // It blocks lease renewals, so give clients time to renew once it is cleared.
         Control::Alarm { .. } if was_fenced && !core.control.alarms.is_fenced() => {
             coordinator.leases.ends.clock.restart(core.now_ms());

@@ -26,7 +26,7 @@ pub struct Applier {
 
 impl Applier {
     pub fn new(core: &mut Core, recovered: CommittedState) -> Applier {
-        // Run a turn once W reaches `proven`, so that this core notices that it is *restored*: it
+        // Run a turn once W reaches `proven`, so that this core notices that it is restored: it
         // has applied everything that the logs prove to be committed.
         core.waiting.push(recovered.proven, WaitAction::Turn);
         Applier { batches: VecDeque::new(), applied: None, opens_at: None, recovered }

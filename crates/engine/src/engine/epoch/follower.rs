@@ -14,7 +14,7 @@
 //! A gap-free run of committed records can never become void. A follower nevertheless applies
 //! records only up to a position that the leader's W is known to have reached. Otherwise a read
 //! here could return newer data than a later read on the leader (R4). The follower learns such
-//! positions from the leader's *frontier* and from epoch records.
+//! positions from the leader's frontier and from epoch records.
 
 use std::collections::BTreeSet;
 

@@ -11,8 +11,8 @@
 //! merely replaced still responds: it has either executed the request or rejects it, and a rejected
 //! request goes to the new leader.
 //!
-//! After a restart, a core is *restored* once it has applied everything that the logs prove to be
-//! committed, and *open* once it serves clients normally. In between, this module decides whether
+//! After a restart, a core is restored once it has applied everything that the logs prove to be
+//! committed, and open once it serves clients normally. In between, this module decides whether
 //! it serves serializable reads without a leader (R15).
 //!
 //! This module also accepts the requests that other members forward. [`stop_notices`] tells the

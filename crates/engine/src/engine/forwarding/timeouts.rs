@@ -4,7 +4,7 @@
 //! a slow disk, the write limit, a latch or a large revision. A follower's clients must be able to wait
 //! just as long, but a request that was lost, or whose leader is stuck, must fail. So there is one rule:
 //!
-//! **The timeout restarts with every *progress*, as long as the request is known to be queued.**
+//! **The timeout restarts with every progress, as long as the request is known to be queued.**
 //!
 //! A member makes progress when its watermark advances, when it receives or applies a part of a large
 //! revision, and while one of its logs waits for `--disk-iops`. A leader also does while its budget

@@ -1,5 +1,5 @@
 //! Cluster membership and membership changes (R14). A *configuration* is one version of the
-//! membership. W is the watermark. The leader also makes changes by itself, to match the *roster*,
+//! membership. W is the watermark. The leader also makes changes by itself, to match the roster,
 //! the members that the cluster should have (R18; see `roster`).
 //!
 //! ```text

@@ -7,9 +7,9 @@
 //! the whole roster has caught up   members outside it are removed one at a time, the leader last
 //! ```
 //!
-//! An *entry* of the roster is identified by its peer URLs. It is *absent* if no member has those
-//! URLs. A member is *leaving* if the roster has no entry for it, and *silent* if it does not
-//! respond to the leader.
+//! A *roster entry* is identified by its peer URLs. It is absent if no member has those
+//! URLs. A member is *leaving* if the roster has no entry for it, and silent if it does not respond
+//! to the leader.
 //!
 //! The control state holds a roster only until the membership matches it; at all other times, the
 //! membership serves as the roster. This file only computes the steps, and the parent module logs

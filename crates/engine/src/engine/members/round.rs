@@ -1,5 +1,6 @@
-//! A *round* shows which members are running now, before a membership change makes the quorum depend
-//! on them (R14). An earlier response proves nothing: its sender may have stopped since.
+//! A round of requests to all members shows which of them are running now, before a membership
+//! change makes the quorum depend on them (R14). An earlier response proves nothing: its sender may
+//! have stopped since.
 
 use cored_store::redo::Control;
 

@@ -1,4 +1,4 @@
-//! Messages between cores for cross-shard operations (see `engine::operations`). A *claim* asks one
+//! Messages between cores for cross-shard operations (see `engine::operations`). A claim asks one
 //! shard to latch keys for an operation. All these messages are discarded when the role changes.
 
 use std::sync::Arc;

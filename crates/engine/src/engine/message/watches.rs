@@ -1,4 +1,4 @@
-//! Messages between shards and watch *hubs*, each of which serves one core's watch streams. The
+//! Messages between shards and watch hubs, each of which serves one core's watch streams. The
 //! messages are delivered even if the role changes.
 
 use cored_store::watch::{MatchedEvent, WatcherId};

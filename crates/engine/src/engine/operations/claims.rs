@@ -1,4 +1,4 @@
-//! A cross-shard operation's *claims* (requests to latch keys in a shard) and logged records (R9).
+//! A cross-shard operation's claims (requests to latch keys in a shard) and logged records (R9).
 //!
 //! ```text
 //! where                                   step
@@ -10,8 +10,8 @@
 //! The core whose lane logs the record directs these steps, so the revision is taken in the same
 //! turn that appends the record (R3).
 //!
-//! A revision's writes are divided into *chunks*. A large revision has several, and is logged as
-//! one record, a *part*, per chunk (R12). The shards apply one part per turn. They start only when
+//! A revision's writes are divided into chunks. A large revision has several, and is logged as
+//! one record, a part, per chunk (R12). The shards apply one part per turn. They start only when
 //! all parts and all earlier records are committed, so they never wait for a quorum halfway. A
 //! checkpoint can therefore safely wait for them.
 

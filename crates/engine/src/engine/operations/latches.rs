@@ -1,4 +1,4 @@
-//! The shard's side of cross-shard operations (R9): grants *claims* (requests to latch keys), reads
+//! The shard's side of cross-shard operations (R9): grants claims (requests to latch keys), reads
 //! what the operation asks for, and applies its records.
 
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Operations that write to several shards: transactions and lease revocations (R9). The *directing
-//! core* runs the operation. It sends each shard a *claim*, a request to latch (lock) some keys.
+//! core* runs the operation. It sends each shard a claim, a request to latch (lock) some keys.
 //! The table shows a transaction. Revocations (`control::revocation_batch`) and a standby's imports
 //! (`coordinator::import`) use `claims` too, but imports latch nothing.
 //!

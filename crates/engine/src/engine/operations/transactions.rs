@@ -1,5 +1,5 @@
 //! Runs cross-shard transactions (R9), and transactions that read or delete too many keys for one
-//! turn (R12). One shard after another gets a *claim*, which latches the keys and returns what the
+//! turn (R12). One shard after another gets a claim, which latches the keys and returns what the
 //! transaction reads there (`txn::reads`). This core then evaluates the transaction and logs it
 //! (`claims`).
 //!

@@ -17,11 +17,11 @@ use crate::route::load::Load;
 
 pub use validate::InvalidMessage;
 
-/// The bit in a request ID that marks a *read index*: a request in which a follower's core asks the
+/// The bit in a request ID that marks a read index: a request in which a follower's core asks the
 /// leader for a confirmed position (R4).
 pub(super) const READ_INDEX: u64 = 1 << 62;
 
-/// The bit in a request ID that marks a *queue notice*: a response which only says that the leader is
+/// The bit in a request ID that marks a queue notice: a response which only says that the leader is
 /// still working on the request. See `forwarding::timeouts`. The codec uses bits 55 to 60.
 pub(super) const QUEUE_NOTICE: u64 = 1 << 54;
 

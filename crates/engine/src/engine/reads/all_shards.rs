@@ -1,5 +1,5 @@
 //! Operations over all shards, run by the coordinator. This file implements those that only read:
-//! listing a lease's keys, and computing the *digest*, the hash that `HashKV` returns.
+//! listing a lease's keys, and computing the digest, the hash that `HashKV` returns.
 //! Each input of that hash is one encoded version.
 //!
 //! While a range is moving, some of its keys are in no shard, so these operations wait for the move

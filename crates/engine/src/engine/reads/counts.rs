@@ -1,5 +1,5 @@
-//! A cache of the key counts that shards have reported to this core. A client *lists* a large range
-//! in *pages*, which are requests with a limit, all at one revision. Each page's response includes
+//! A cache of the key counts that shards have reported to this core. A client lists a large range
+//! in pages, which are requests with a limit, all at one revision. Each page's response includes
 //! the count of its whole range, and waking every core for that would cost more than reading the
 //! rows.
 //!

@@ -18,7 +18,7 @@
 //! requested in the next round.
 //!
 //! A subrange is *too large* if its shard reaches a limit while it counts the keys or reads the
-//! rows. The revision is then pinned, and the client's core reads the range in *slices*, a series
+//! rows. The revision is then pinned, and the client's core reads the range in slices, a series
 //! of smaller requests.
 
 use std::collections::BTreeMap;

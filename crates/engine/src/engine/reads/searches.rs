@@ -1,5 +1,5 @@
 //! Checks on the coordinator that leases have no key that the caller may not access. Every renewal
-//! by a user with restricted permissions needs such a *search*, so a search must not wait for
+//! by a user with restricted permissions needs such a search, so a search must not wait for
 //! anything that a client can hold. It takes no latch, and does not queue with the
 //! [operations over all shards](super::all_shards).
 //!

@@ -2,7 +2,7 @@
 //!
 //! The client's core routes the request by the shards that own its keys:
 //!
-//! - One shard: it sends `Request` to that shard's core, the *owner*.
+//! - One shard: it sends `Request` to that shard's core, the *range owner*.
 //! - Several shards: see `reads` and `operations`.
 //! - None, because the request changes control state: it sends `Command` to core 0.
 //!

@@ -1,8 +1,8 @@
 //! Executes requests and reads on this core's shards. Each read is charged to the `TurnMeter`,
 //! which limits the work done in one turn.
 //!
-//! A cross-shard read asks each shard for the subrange that it owns. A *slice* is one of a series
-//! of requests that read a range that is too large for one turn. A *pin* keeps a revision readable
+//! A cross-shard read asks each shard for the subrange that it owns. A slice is one of a series
+//! of requests that read a range that is too large for one turn. A pin keeps a revision readable
 //! despite compactions, unless the pin is revoked. A parameter `index` selects one of `core.lanes`.
 
 use std::sync::Arc;

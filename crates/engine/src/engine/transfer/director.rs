@@ -1,8 +1,8 @@
 //! The coordinator's side of a leadership transfer: waits for the cores to finish their client
-//! requests (*drain*), picks a successor, and steps down.
+//! requests (drain), picks a successor, and steps down.
 //!
 //! A *transfer request* is made with `Leader::hand_to` or `Leader::offer_to`, and may name a
-//! *target*. A member is *silent* if the leader has not heard from it for an election timeout.
+//! target. A member is *silent* if the leader has not heard from it for an election timeout.
 
 use crate::engine::core::Core;
 use crate::engine::message::transfer::Message;

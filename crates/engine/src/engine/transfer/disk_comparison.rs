@@ -2,10 +2,10 @@
 //! disks.
 //!
 //! A follower acknowledges an entry once it is durable there. The leader therefore compares its own
-//! write latency with the time until a quorum of the *other* voters acknowledges the same entry. If
-//! that quorum is much faster, clients would gain from another leader, because a leader responds to
-//! a write only once it is on the leader's own disk. The leader times one entry at a time, the
-//! *sample*.
+//! write latency with the time until a quorum of the **other** voters acknowledges the same entry.
+//! If that quorum is much faster, clients would gain from another leader, because a leader responds
+//! to a write only once it is on the leader's own disk. The leader times one entry at a time, as a
+//! sample.
 //!
 //! ```text
 //! entry  logged at  others' quorum at  durable here at  conclusion

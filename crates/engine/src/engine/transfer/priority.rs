@@ -5,8 +5,8 @@
 //! which all members have the default sends no reports.
 //!
 //! - In an election, or a transfer without a given target, voters with higher priorities go first.
-//! - A leader transfers to a voter with a higher priority once that voter has been *ready* (caught
-//!   up and responding) for 10 s. A leader with priority 0 waits only 1 s.
+//! - A leader transfers to a voter with a higher priority once that voter has been ready (caught up
+//!   and responding) for 10 s. A leader with priority 0 waits only 1 s.
 //! - If that voter repeatedly loses the leadership within 10 minutes, the wait before the next
 //!   transfer to it doubles each time, up to 10 minutes.
 //! - A leader that an operator has chosen stays for 10 minutes, whatever the priorities are.

@@ -6,7 +6,7 @@
 //! - The *even load* is the load that each lane with keys would have if the keys were divided
 //!   perfectly.
 //! - A move's *gain* is how far it reduces the higher of its two lanes' loads.
-//! - A *whole* move adds no range to the map. It moves an entire range, or moves one end of a range
+//! - A *whole move* adds no range to the map. It moves an entire range, or moves one end of a range
 //!   to the owner of the adjacent range.
 //!
 //! The gain is computed for each sampled second separately. Consider inserts in ascending key

@@ -1,8 +1,8 @@
 //! Counts the work that fixed loads cause on each core, to show how a member scales with its cores.
 //!
-//! These runs have no faults, and advance in *rounds*. In a round, each core with work takes one
-//! turn, and messages between members arrive. Cores thus run in parallel and equally fast, as on a
-//! machine with enough CPUs. Only the balancer moves ranges.
+//! These runs have no faults, and advance in lockstep. In each round of the simulation, each core
+//! with work takes one turn, and messages between members arrive. Cores thus run in parallel and
+//! equally fast, as on a machine with enough CPUs. Only the balancer moves ranges.
 
 #[cfg(test)]
 mod amplification;

@@ -8,7 +8,7 @@
 //!
 //! That first renewal waits for the log, and so for other clients' writes. Its client cannot renew
 //! again meanwhile, and neither can it renew the other leases on the same stream. Such a wait
-//! therefore *holds* the expiry of all leases back, and for as long again after it has ended:
+//! therefore holds the expiry of all leases back, and for as long again after it has ended:
 //!
 //! ```text
 //!  0 s   a renewal of a lease with a TTL of 3 s is logged, behind 5 s of other writes
@@ -21,7 +21,7 @@
 //! The caller supplies monotonic time in milliseconds, does the logging and revokes expired leases.
 //! Every operation on a single lease is O(log leases).
 //!
-//! A lease has *expired* once its deadline has passed. It is *expiring* from the time that
+//! A lease has expired once its deadline has passed. It is *expiring* from the time that
 //! [`Clock::expired`] returns it until the caller has revoked it or calls [`Clock::retry`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -218,7 +218,7 @@ impl Clock {
     }
 
     /// Extends each lease to at least its logged remaining TTL, as a new leader would. Called when
-    /// the *fence*, the alarm that a standby raises to take over, has been cleared. The fence
+    /// the fence, the alarm that a standby raises to take over, has been cleared. The fence
     /// blocked renewals, so clients need time to renew.
     pub fn restart(&mut self, now_ms: u64) {
         while self.inherit_some() {}

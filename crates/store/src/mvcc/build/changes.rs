@@ -1,7 +1,7 @@
 //! What a build changes in the index: the versions in all shards' frozen layers, and the old versions
 //! whose values it has moved.
 //!
-//! The previous checkpoint can be *partial*: an earlier build of the same layers was loaded only up
+//! The previous checkpoint can be partial: an earlier build of the same layers was loaded only up
 //! to some key (see `checkpoint/steps.rs`). The layers' keys before that one are already merged.
 
 use std::cmp::Reverse;

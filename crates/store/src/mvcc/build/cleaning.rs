@@ -6,7 +6,7 @@
 //! a build cleans only as much as fits on the disk. The next build can then use the freed space.
 //! *Defragmenting* is cleaning until almost no garbage is left.
 //!
-//! *Block files*, which hold the blocks of the index, are emptied too. A file is *faulty* if any
+//! *Block files*, which hold the blocks of the index, are emptied too. A file is faulty if any
 //! part of it is known to be corrupt.
 
 use std::collections::{BTreeMap, BTreeSet};

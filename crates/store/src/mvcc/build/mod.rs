@@ -8,7 +8,7 @@
 //! 3. The `changes` to the index are written, either as a [`Delta`] or merged into the blocks that
 //!    they change.
 //!
-//! A build drops *garbage*, the versions that a compaction removes. Its input is immutable, so it may
+//! A build drops garbage, the versions that a compaction removes. Its input is immutable, so it may
 //! take arbitrarily long. Its [workers](super::Workers) encode the data, and the caller's `Sink` writes
 //! it on the calling thread; `memory` has a sink for tests.
 

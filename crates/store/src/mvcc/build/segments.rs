@@ -1,7 +1,7 @@
-//! Writes a checkpoint's new *segments*, the files with the values that are not in its blocks.
+//! Writes a checkpoint's new segments, the files with the values that are not in its blocks.
 //!
 //! A build writes its new values in revision order. History can then be read sequentially, and the
-//! values of a segment tend to become garbage together. *Cleaning* a segment copies its live values
+//! values of a segment tend to become garbage together. Cleaning a segment copies its live values
 //! to a new one, so that the old file can be deleted.
 
 use std::collections::BTreeSet;

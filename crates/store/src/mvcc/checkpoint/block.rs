@@ -1,5 +1,5 @@
 //! The block format of the checkpoint, and how a block is searched and verified. A block is a
-//! columnar rkyv archive of sorted keys with all their versions. A search compares *hints*, the
+//! columnar rkyv archive of sorted keys with all their versions. A search compares hints, the
 //! four bytes of each key after the block's common prefix, and reads full keys only to break ties.
 //!
 //! A *version* is the result of one write to a key, and its ID is (revision, sub-revision). The

@@ -1,4 +1,5 @@
-//! The *entry* of a version in a block's heap. The documentation of `Block` has its layout.
+//! How a version is encoded in a block's heap, as a *heap entry*. The documentation of `Block` has
+//! its layout.
 
 use super::super::value::Value;
 use super::super::version::VersionRef;

@@ -1,7 +1,7 @@
 //! The files of a checkpoint, as far as the store knows them: their names, an interface for reading
 //! them, and the errors of such reads. Also defines the layout and the descriptor of a segment.
 //!
-//! A file holds either *blocks*, which have the keys, or one *segment*, which has concatenated
+//! A file holds either blocks, which have the keys, or one segment, which has concatenated
 //! values. The checkpoint's manifest has a descriptor for each block and segment.
 
 use std::num::NonZeroU64;

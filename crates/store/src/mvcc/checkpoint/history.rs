@@ -1,7 +1,7 @@
 //! Iterates over the checkpoint's versions in version ID order, the order of their writes.
 //!
 //! Each block has a *revision index*, which lists its versions in that order, and this module
-//! merges those indexes. To *open* a block is to create its `Walk`. A block is opened only when the
+//! merges those indexes. A block is opened, which creates its `Walk`, only when the
 //! merge reaches its oldest revision.
 
 use std::cmp::Reverse;

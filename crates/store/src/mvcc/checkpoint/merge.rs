@@ -1,8 +1,8 @@
 //! Applies changes and a compaction to blocks in memory. Builds use it, and so does the loading of a
 //! [delta](super::deltas), so both arrive at the same versions.
 //!
-//! A *change* is a version. It replaces the version of its key with the same ID, whose value has then
-//! moved, and is added if there is none. *Garbage* is the versions that a compaction removes.
+//! Each change is a version. It replaces the version of its key with the same ID, whose value has
+//! then moved, and is added if there is none. Garbage is the versions that a compaction removes.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;

@@ -2,14 +2,14 @@
 //!
 //! The keys are in sorted, immutable *blocks* that all shards share; each shard reads only the keys
 //! it owns. Together, the blocks are the *index*. A *descriptor* (`BlockRef`) locates and
-//! summarizes each block. Small values are in the blocks. The other values are *stored*: they are
-//! in files called *segments*, and the block holds their *places* (segment, offset, length and
-//! CRC).
+//! summarizes each block. Small values are in the blocks. The others are *stored values*: they are
+//! in files called *value segments*, and the block holds their *places* (segment, offset, length
+//! and CRC).
 //!
-//! On disk, some blocks can be outdated, and *deltas* have the changes since (see the module
+//! On disk, some blocks can be outdated, and deltas have the changes since (see the module
 //! `deltas`). In memory, all blocks are current.
 //!
-//! A *partial* checkpoint exists while a new checkpoint is being loaded. It has the new blocks up
+//! A partial checkpoint exists while a new checkpoint is being loaded. It has the new blocks up
 //! to some key, and the old blocks from there on (see the module `steps`).
 //!
 //! The blocks are verified when they are [loaded](CheckpointLoader), and loading fails if one is

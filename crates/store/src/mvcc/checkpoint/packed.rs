@@ -8,8 +8,8 @@ use super::super::version::{VersionId, VersionRef};
 use super::table::Table;
 use crate::types::{LeaseId, Revision};
 
-/// The IDs and the revision order of all of a block's versions, and the contents of its old ones. A
-/// version is *old* if it is not the latest of its key in this block.
+/// The IDs and the revision order of all of a block's versions, and the contents of its old ones.
+/// An *old version* is one that is not the latest of its key in this block.
 ///
 /// `k` is the index of a key in the block, and `v` that of a version. Both are the same as on disk:
 /// versions are sorted by key, and then by version ID.
@@ -23,7 +23,7 @@ pub(super) struct PackedHistory {
     /// `v - i`. That difference is always zero, and takes no space, if the versions are already in
     /// revision order, as in a block with a single key.
     order: Table<1>,
-    /// For each old version: its row in `runs`, whether its value is *stored* in a segment, and
+    /// For each old version: its row in `runs`, whether its value is stored in a segment, and
     /// where the value is. Version v of key k has row v - k, because the latest versions of the k
     /// earlier keys have no row.
     ///
@@ -33,9 +33,10 @@ pub(super) struct PackedHistory {
     /// value in `heap`      run  0       0        in `heap`  length  0
     /// ```
     old: Table<6>,
-    /// For each run: create revision, etcd's `version` field minus the version's index v, lease. A
-    /// *run* is a sequence of consecutive old versions in which all three are equal. An update of a
-    /// key increments both `version` and v, so updates with the same lease share one row.
+    /// For each run: create revision, etcd's `version` field minus the version's index v, lease. As
+    /// in run-length encoding, a run is a sequence of consecutive old versions in which all three
+    /// are equal. An update of a key increments both `version` and v, so updates with the same
+    /// lease share one row.
     runs: Table<3>,
     /// The old values that are not in segments.
     heap: Box<[u8]>,

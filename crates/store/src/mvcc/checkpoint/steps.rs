@@ -1,9 +1,9 @@
 //! Loads a new checkpoint in steps, so that its blocks and the old blocks that they replace are
 //! never all in memory together.
 //!
-//! Each step but the last yields a *partial* checkpoint: the new blocks before some key, and the
+//! Each step but the last yields a *partial checkpoint*: the new blocks before some key, and the
 //! old ones from there on. The shards swap it in, which frees the old blocks before that key. The
-//! *frozen layers* hold the in-memory versions that the build has merged into the new blocks.
+//! frozen layers hold the in-memory versions that the build has merged into the new blocks.
 //!
 //! ```text
 //!            blocks, by first key

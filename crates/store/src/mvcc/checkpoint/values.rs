@@ -1,9 +1,10 @@
-//! Reads a checkpoint's *stored* values, those in segments, and tracks which files are corrupt.
+//! Reads a checkpoint's stored values, those in segments, and tracks which files are corrupt.
 //!
 //! A file never changes, not even to repair it. A file with any corruption is marked *faulty*, and
-//! the next checkpoint moves the live data out of it. If a value is *lost* (unreadable on disk),
-//! that checkpoint uses the cached copy, or one that a peer has [supplied](Checkpoint::supply).
-//! Without a copy, the value keeps its place, and the faulty file remains.
+//! the next checkpoint moves the live data out of it. For a *lost value*, one that is unreadable on
+//! disk, that checkpoint uses the cached copy, or one that a peer has
+//! [supplied](Checkpoint::supply). Without a copy, the value keeps its place, and the faulty file
+//! remains.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -22,7 +23,7 @@ use super::{Checkpoint, VersionAt};
 use crate::probe::visit_entries;
 use crate::types::Revision;
 
-/// A reader tracks this many interleaved runs. A *run* is a series of reads at nearby, ascending
+/// A reader tracks this many interleaved sequential runs: series of reads at nearby, ascending
 /// offsets of one segment.
 const WINDOWS_MAX: usize = 32;
 

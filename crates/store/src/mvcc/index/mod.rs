@@ -1,7 +1,7 @@
 //! A layer's key index: its slots in key order. Also supports rank queries, which count the keys
 //! and live keys before a given key.
 //!
-//! It is a B+ tree of four-byte slot IDs. Nodes store only a *hint* of each key, four of its bytes
+//! It is a B+ tree of four-byte slot IDs. Nodes store only a hint of each key, four of its bytes
 //! ([`node_keys`]). The keys themselves live in [`Slots`], which the caller passes to each method.
 
 mod cursor;

@@ -6,8 +6,8 @@
 //! which its watcher now has all events, because clients resume from there.
 //!
 //! A watcher makes bounded [history reads](Action::History) until it is near the watermark, and
-//! then [registers](Action::Register) with the shards and becomes *live*: the shards send it each
-//! new event. If its stream has no [room](super::outflow) for one, the watcher is
+//! then [registers](Action::Register) with the shards and becomes a *live watcher*: the shards send
+//! it each new event. If its stream has no [room](super::outflow) for one, the watcher is
 //! [unregistered](Action::Unregister), and is only a position in the history until the client reads
 //! again. The engine executes the hub's [actions](Action).
 //!
@@ -158,10 +158,10 @@ pub struct Counts {
 
 /// The watch streams of one core.
 ///
-/// A watcher has a *watch ID*, which its client sees, an *index* in `watchers`, which is stable,
-/// and a *number*, which changes with each history read or registration. The queues below hold
-/// numbers. When a watcher is removed or renumbered, its old entries stay in the queues, and are
-/// skipped because no watcher has that number.
+/// A watcher has a *watch ID*, which its client sees, an index in `watchers`, which is stable,
+/// and a *watcher number*, which changes with each history read or registration. The queues below
+/// hold numbers. When a watcher is removed or renumbered, its old entries stay in the queues, and
+/// are skipped because no watcher has that number.
 ///
 /// Invariants:
 /// - `watermark` and `compacted` never decrease, and no event above the watermark is sent.

@@ -3,9 +3,9 @@
 //!
 //! A live watcher can be sent back to the history at any time, even by a revision that another core
 //! has already seen compacted. A hub with streams therefore always holds a pin, which follows the
-//! compactions. It stays behind for the *protected* watchers: those that were live or started at the
-//! current revision, and those in the middle of a revision. A watcher loses that protection once it
-//! has waited for its client for [`WAITS_MAX`] seconds in total.
+//! compactions. It stays behind for the *protected watchers*: those that were live or started at
+//! the current revision, and those in the middle of a revision. A watcher loses that protection
+//! once it has waited for its client for [`WAITS_MAX`] seconds in total.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

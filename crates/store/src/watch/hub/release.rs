@@ -1,7 +1,7 @@
 //! Sends live watchers their events once the watermark reaches them, and sends progress
 //! notifications.
 //!
-//! A *live* watcher is registered with the shards. Its *batch* is the events that one call of
+//! A live watcher is registered with the shards. Its batch is the events that one call of
 //! `release` sends it. It is *synced* if it is live and its next revision is at most one above the
 //! watermark. Only synced watchers get progress notifications: periodically if they were created
 //! with `progress_notify`, and as a whole stream in response to a *progress request*.
@@ -53,7 +53,7 @@ struct SharedBatch<'a> {
 impl Hub {
     /// Queues events that shards have matched to this core's watchers. They may arrive in any
     /// order, and are sent when the watermark reaches them. An `Event::overflow` is not queued: it
-    /// marks its watchers as *overflowed*, and the next `advance` makes them catch up from the
+    /// marks its watchers as overflowed, and the next `advance` makes them catch up from the
     /// history.
     pub fn matched(&mut self, events: Vec<MatchedEvent>) {
         for MatchedEvent { event, watchers } in events {

@@ -1,5 +1,5 @@
 //! Moves a watch stream from one core's hub to another's, when the stream's connection moves. The
-//! old hub *suspends* the stream, and the new hub *resumes* it.
+//! old hub suspends the stream, and the new hub resumes it.
 //!
 //! A suspended watcher keeps no events, only the revision from which it needs them. In the new hub,
 //! it catches up from the history. Unless the watcher had already fallen behind, that history is

@@ -1,8 +1,8 @@
 //! The coordinator's side of the checkpoint protocol: drives all cores through the steps that the
 //! parent module lists. [`triggers`] has the events that start a checkpoint.
 //!
-//! While the lanes' cuts are *held*, they do not advance. A read that takes several turns *pins*
-//! its revision. A checkpoint keeps the versions that such a read needs, even if they are
+//! A checkpoint holds the lanes' cuts, so that they do not advance. A read that takes several turns
+//! pins its revision. A checkpoint keeps the versions that such a read needs, even if they are
 //! compacted. Those versions are *pinned garbage*.
 
 mod triggers;
