@@ -1,16 +1,43 @@
-//! Divides a member between its clients. Each connection has a [`Share`], and belongs to an *owner*:
-//! the first user who makes a call on it, and until then its address. While authentication is
-//! enabled, all connections that have only made calls without an identity have one owner, the
-//! *strangers*, with a smaller share.
+//! Keeps one client from taking a member's memory or CPU time away from the other clients.
+//!
+//! Suppose that a batch job opens 50 connections and sends 100,000 requests, and that a second
+//! client then renews its lock. If the member served requests in order of arrival, the renewal
+//! would wait behind all of them, and the lock could expire. A limit per connection would not help,
+//! because the job can open more connections.
+//!
+//! The member therefore divides its resources at two levels: between owners, and between the
+//! connections of each owner. A connection's owner is its source address at first, and then the
+//! first user who makes a call on it.
 //!
 //! ```text
-//! memory, streams   a connection gets two thirds, an owner three quarters; see `cored_store::pool`
-//! the core's time   owners take turns; see `pacing`
-//! the engine        while there are several owners, each has a window of work in flight
+//! Shares, one per core
+//! ├─ Owner: user "batch"     CPU credit, request windows, number of streams
+//! │  ├─ Share                one per connection: an account with each memory budget
+//! │  └─ Share
+//! ├─ Owner: user "lock"
+//! │  └─ Share
+//! └─ Owner: the strangers
 //! ```
 //!
-//! A *local* call needs no other member. Calls that wait for a quorum can hold all of an owner's
-//! memory and window for seconds, so local ones have some memory and a window of their own.
+//! Anybody can open connections from many addresses. While authentication is enabled, all
+//! connections that have made calls, but none with an identity, therefore have a single owner: the
+//! *strangers*.
+//!
+//! Each resource has its own mechanism:
+//!
+//! - **Memory.** A connection may hold about two thirds of what the others leave, and an owner
+//!   about three quarters ([`cored_store::pool`]). [`memory`] makes a call wait if it would exceed
+//!   that.
+//! - **CPU time outside the engine.** The owners on a core take turns (`pacing`).
+//! - **Work in the engine.** While several owners use the member, each may have only a limited
+//!   amount of work in a core's engine, its *request window* (`Share::enter`). In the example, the
+//!   second client then finds about 512 of the job's small requests ahead of it on each core, or
+//!   2,048 after a short pause. Only a client that has been silent for two seconds can find more.
+//!
+//! A *local call* is one that needs no other member, such as a serializable read or `Status`. When
+//! the cluster loses its quorum, an owner's writes wait for seconds, and can hold all of the
+//! owner's memory and request window. The owner's local calls must still be served then, so they
+//! have a memory budget and a request window of their own.
 
 pub mod memory;
 mod pacing;
@@ -36,34 +63,45 @@ use pacing::{Contention, Credit, Others, Rounds};
 pub use cored_store::pool::{Budget, Charge};
 pub(crate) use tokio::sync::Semaphore;
 
-/// The work that an owner may have in the engine while others are active, in small requests. Another
-/// owner's request thus waits a few milliseconds at most, for the core or for the disk.
+/// The size of a request window while other owners are active, in small requests. Another owner's
+/// request thus waits a few milliseconds at most, for the core or for the disk.
 const WINDOW: u32 = 512;
 
-/// The window is this many times larger while the others are idle, but have been active recently. It
-/// then restricts few loads, and still bounds what their next request waits for.
+/// A request window is this many times larger while the other owners are idle, but were active
+/// recently. The larger window restricts few workloads, and still bounds the wait of another
+/// owner's next request.
+///
+/// The semaphore always has the permits for the larger window. While other owners are active, a
+/// request takes this many times as many permits.
 const IDLE_WINDOWS: u32 = 4;
 
-/// What the strangers hold counts this many times, which leaves them a ninth of each pool.
+/// Each byte that the strangers hold counts as this many. An owner may hold three times what is
+/// free, so the strangers get a ninth of each budget: 24 × 1/9 = 3 × 8/9.
 const STRANGERS_WEIGHT: usize = 24;
 
-/// Above this many streams of strangers on the member, a connection may have only
-/// [`STRANGER_CALLS_MIN`] unary calls, which suffice for health checks. Logins are exempt.
+/// Once the strangers have more than this many open streams on the member, their new streaming
+/// calls are rejected. Each connection may still have [`STRANGER_CALLS_MIN`] unary calls, so that a
+/// flood does not fail the health checks. `Authenticate` calls are exempt.
 const STRANGERS_STREAMS_MAX: usize = 1024;
 const STRANGER_CALLS_MIN: usize = 2;
 
-/// One `T` for each kind of memory that a member's clients share. The first three are the parts of the
-/// pool for messages; see [`memory`]. They are separate because a call holds its request while it waits
-/// for its response's memory, and holds that while it waits for a quorum.
+/// One `T` for each of the memory budgets that a member's clients share. The first three together
+/// are the message pool; see [`memory`].
+///
+/// A single budget could deadlock. A call holds its request while it waits for the memory of its
+/// response. If requests had filled the budget, no call could get that memory, and so none would
+/// ever release its request. Likewise, a call holds the memory of its response while it waits for a
+/// quorum, so local calls need a budget that such calls cannot fill.
 #[derive(Clone, Copy, Debug)]
 pub struct Pools<T> {
     /// Requests, from their first byte until their call ends.
     pub requests: T,
     /// Responses that are being built, or that must wait for their clients.
     pub responses: T,
-    /// The same for local calls, once `responses` has no room.
+    /// The responses of local calls, when `responses` has no room for them.
     pub local: T,
-    /// The connections themselves: their streams, watchers and buffers, and what calls hold while they wait.
+    /// The connections themselves: their streams, watchers and buffers, and whatever their calls
+    /// hold while waiting.
     pub connections: T,
 }
 
@@ -86,22 +124,24 @@ enum OwnerKey {
     Strangers,
 }
 
-/// A connection's owner, in a form that can go to another core.
+/// Identifies a connection's owner while the connection moves to another core.
 #[derive(Debug)]
 pub struct MovedOwner(OwnerKey);
 
-/// What all cores of a member share: the budgets, and what they know about the owners.
+/// The state that all cores of a member share. An owner can have connections on every core, and
+/// must not get a share on each.
 #[derive(Debug)]
 pub struct MemberShares {
     pub budgets: Pools<Budget>,
-    /// Each owner's open streams.
+    /// The number of each owner's open streams.
     owners: Mutex<HashMap<OwnerKey, std::sync::Weak<AtomicUsize>>>,
     contention: Contention,
-    /// How many cores have a call that starves for the memory of its request, and of its response.
+    /// The number of cores on which a call starves (see `memory::stalls`): first for the memory of
+    /// a request, then for the memory of a response.
     starving_cores: [AtomicUsize; 2],
 }
 
-/// A core's pools and owners.
+/// One core's view of the budgets, and the owners that have connections on this core.
 pub struct Shares {
     member: Arc<MemberShares>,
     pools: Pools<Pool>,
@@ -110,32 +150,37 @@ pub struct Shares {
     next: Cell<u64>,
 }
 
+/// One owner's state on one core.
 pub(crate) struct Owner {
-    /// The same on all cores.
+    /// A hash of `key`, which is the same on all cores.
     id: u64,
     key: OwnerKey,
     is_strangers: bool,
-    /// On all cores.
+    /// The number of the owner's open streams on all cores.
     streams: Arc<AtomicUsize>,
     credit: Credit,
+    /// The request window for calls that need a quorum.
     window: Arc<Semaphore>,
+    /// The request window for local calls.
     local_window: Arc<Semaphore>,
+    /// A lock; see [`Share::keep_values`].
     keeps_values: Arc<Semaphore>,
 }
 
-/// One connection's part of the core.
+/// One connection's share of the member: its owner, and what it holds of each budget.
 pub struct Share {
     number: u64,
     shares: Rc<Shares>,
     owner: RefCell<Rc<Owner>>,
     has_user: Cell<bool>,
     pub accounts: Pools<Rc<Account>>,
-    /// The time that its tasks have run; see [`Share::take_spent`].
+    /// The time that the connection's tasks have run; see [`Share::take_spent`].
     spent_ns: Cell<i64>,
     streams: Cell<usize>,
 }
 
-/// A part of an owner's window, released on drop. `None` while it is the only active owner.
+/// Permits of a semaphore that limits requests, such as a request window. They are released on
+/// drop. `None` if no limit applied, for example because no other owner was using the member.
 pub(crate) type Ticket = Option<OwnedSemaphorePermit>;
 
 impl MemberShares {
@@ -151,7 +196,7 @@ impl MemberShares {
 }
 
 impl Shares {
-    /// [`Shares::run`] must run on the same core.
+    /// The caller must run [`Shares::run`] on the same core, or tasks without credit never resume.
     pub fn new(member: Arc<MemberShares>) -> Rc<Shares> {
         Rc::new(Shares {
             pools: member.budgets.map(Pool::new),
@@ -204,7 +249,8 @@ impl Shares {
     }
 }
 
-/// Inserts an entry, and removes the dead ones before the map would grow.
+/// Inserts an entry into a map of weak references. If the map is full, first removes the entries
+/// for which `is_live` is false, so that clients that have left do not make it grow.
 pub(crate) fn insert<K: Hash + Eq, V>(
     map: &mut HashMap<K, V>,
     key: K,
@@ -224,7 +270,7 @@ impl Share {
         self.number
     }
 
-    /// The same on all cores.
+    /// The owner's ID, which is the same on all cores.
     pub fn owner_id(&self) -> u64 {
         self.owner.borrow().id
     }
@@ -237,8 +283,9 @@ impl Share {
         MovedOwner(self.owner.borrow().key.clone())
     }
 
-    /// Gives a connection that has moved to this core the owner that it had. Its streams cannot show
-    /// that again, because they outlive their tokens.
+    /// Gives a connection that has moved to this core the owner that it had before. The owner
+    /// cannot be derived from the connection's streams again, because their tokens may have
+    /// expired.
     pub fn restore_owner(&self, MovedOwner(key): MovedOwner) {
         self.has_user.set(matches!(key, OwnerKey::User(_)));
         if self.owner.borrow().key != key {
@@ -246,16 +293,18 @@ impl Share {
         }
     }
 
-    /// Gives the connection, with all it holds, to the first user who makes a call on it. It never
-    /// changes its owner again, or a client could pass its memory from one user to another.
+    /// Makes `user` the owner of the connection, and of all the memory that the connection holds,
+    /// unless it already belongs to a user. If every call could change the owner, a client could
+    /// fill one user's share, and then pass that memory on to another user.
     pub(crate) fn identify(&self, user: &Arc<str>) {
         if !self.has_user.replace(true) {
             self.give_to(OwnerKey::User(Arc::clone(user)));
         }
     }
 
-    /// Notes a call without an identity while authentication is enabled. Returns whether there is
-    /// room for it.
+    /// Called for a call without an identity while authentication is enabled. Gives the connection
+    /// to the strangers, unless it belongs to a user. Returns false if the call exceeds
+    /// [`STRANGERS_STREAMS_MAX`].
     pub(crate) fn admit_stranger(&self, is_stream: bool) -> bool {
         if self.has_user.get() {
             return true;
@@ -276,7 +325,8 @@ impl Share {
         new.streams.fetch_add(self.streams.get(), Relaxed);
     }
 
-    /// Records that the connection has `open` streams. Returns those of its owner, on all cores.
+    /// Records that the connection has `open` streams. Returns the number of streams that its owner
+    /// has on all cores.
     pub fn set_streams(&self, open: usize) -> usize {
         let before = self.streams.replace(open);
         let owner = self.owner.borrow();
@@ -287,12 +337,15 @@ impl Share {
         owner.streams.load(Relaxed)
     }
 
-    /// Waits until no other write of the owner keeps values that are not charged yet.
+    /// Makes the owner's writes with `ignore_value` run one at a time on this core. Such a write is
+    /// small, but stores a value whose size is known only afterwards. If many ran concurrently,
+    /// they would all pass the user's rate limit before the first one was charged.
     pub(crate) async fn keep_values(&self) -> Ticket {
         Arc::clone(&self.owner().keeps_values).acquire_owned().await.ok()
     }
 
-    /// The part of the owner's window that `work` takes, or `None` if no window applies.
+    /// The number of permits that `work` small requests take, or `None` if no request window
+    /// applies. The result is at most the whole window, so that even the largest request can start.
     fn window_part(&self, work: impl FnOnce() -> usize) -> Option<u32> {
         let weight = match self.shares.others(&self.owner.borrow()) {
             Others::None => return None,
@@ -302,8 +355,9 @@ impl Share {
         Some(weight * work().min(WINDOW as usize) as u32)
     }
 
-    /// Whether a request may take `bytes` and `work` that it probably does not need. Such requests
-    /// get an eighth of the memory for responses, and a quarter of their owner's window.
+    /// Whether a request may reserve `bytes` and `work` that it will probably not need, to save a
+    /// retry if it does. That is allowed while seven eighths of the budget for responses, and three
+    /// quarters of the owner's request window, would remain free.
     pub(crate) fn has_slack(&self, bytes: usize, work: impl FnOnce() -> usize) -> bool {
         let pool = &self.shares.pools.responses;
         if pool.held() + bytes > pool.size() / 8 {
@@ -314,7 +368,8 @@ impl Share {
         left >= (part + IDLE_WINDOWS * WINDOW / 4 * 3) as usize
     }
 
-    /// Waits until the owner's window has room for `work`, which is counted in small requests.
+    /// Waits until the owner's request window has room for `work`, which is counted in small
+    /// requests. The caller keeps the ticket until the engine has replied.
     pub(crate) async fn enter(&self, is_local: bool, work: impl FnOnce() -> usize) -> Ticket {
         let work = self.window_part(work)?;
         let window = || {

@@ -1,15 +1,32 @@
-//! Divides a core's time between the owners of its connections. Whatever a client makes the core
-//! do outside the engine, such as parsing, decompressing or encoding, runs in a
-//! [paced](Share::paced) task, which spends its owner's *credit*.
+//! Divides a core's CPU time between the owners of its connections.
 //!
-//! An owner without credit waits for the next *round*. A round ends once the executor has polled
-//! for I/O, so every other owner and the engine get to run. Waiting costs no throughput, because
-//! rounds take no time on a core that has nothing else to do.
+//! The executor polls whichever task is ready. A client that always has another request to parse,
+//! decompress or encode would thus keep the core busy, while the requests of other clients stayed
+//! unread in their sockets.
 //!
-//! An owner's credit per round is its *quantum*. A short quantum means small batches, which cost
-//! throughput. An owner therefore gets the short one only if it is *throttled* (it has exceeded a
-//! rate limit), or if another, unthrottled owner has just run. The first request after a pause can
-//! thus wait for one long quantum.
+//! All such work outside the engine therefore runs in [paced](Share::paced) tasks, which are
+//! scheduled as in deficit round robin. Each owner has *credit*: CPU time that its tasks may use.
+//! Every poll of a task is deducted from it. Once the credit is used up, the owner's tasks wait for
+//! the next *scheduling round*, which adds one *quantum* of credit. A poll cannot be interrupted,
+//! so the credit can become negative, and the owner then sits out several rounds. For example, with
+//! a quantum of 300 µs:
+//!
+//! ```text
+//! round   owner A, with a large request      owner B, with small requests
+//! 1       credit  300, runs for 1,000 µs     credit 300, runs
+//! 2       credit -400, waits                 credit 300, runs
+//! 3       credit -100, waits                 credit 300, runs
+//! 4       credit  200, runs                  credit 300, runs
+//! ```
+//!
+//! A round ends once the executor has polled for I/O, so every other owner and the engine get to
+//! run in it. If they have nothing to do, a round takes almost no time, so waiting costs no
+//! throughput.
+//!
+//! A short quantum does cost throughput, because it makes the batches small. An owner therefore
+//! gets the short quantum only if it is *throttled* (it has recently exceeded a rate limit), or if
+//! another owner that is not throttled has just run. The price is that a client's first request
+//! after a pause can wait for one long quantum.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -25,16 +42,17 @@ use cored_os::monotonic_ns;
 
 use super::{Owner, Share, Shares};
 
-/// An owner's credit per round, while others are active and otherwise. The longer one lets
-/// requests form large batches, and is still far below the election timeout.
+/// The quantum while other owners are active.
 const QUANTUM_NS: i64 = 300_000;
+/// The quantum otherwise. It lets requests form large batches, and is still far below the election
+/// timeout.
 const LONE_QUANTUM_NS: i64 = 10_000_000;
 
 /// An owner that has not run for this long gets new credit without waiting for a round, because the
-/// others have had time to run.
+/// other owners have had time to run.
 const PAUSE_NS_MIN: i64 = 100_000;
 
-/// How many of an owner's tasks a round wakes.
+/// The most tasks of one owner that a round wakes.
 const WOKEN_MAX: usize = 64;
 
 /// How often a running owner reports to [`Contention`].
@@ -44,13 +62,14 @@ const REPORT_INTERVAL_NS: i64 = 10_000_000;
 /// the disk, and a client's pause between two requests.
 const ACTIVE_NS: i64 = 30_000_000;
 
-/// It then counts as idle until its last report is this old. After that, it is ignored.
+/// An owner that is no longer active counts as idle until its last report is this old. After that,
+/// the owner is ignored.
 const IDLE_NS: i64 = 2_000_000_000;
 
-/// How long an owner counts as throttled.
+/// How long an owner counts as throttled after it has exceeded a rate limit.
 const THROTTLED_NS: i64 = 1_000_000_000;
 
-/// What the other owners on the member do, not counting the throttled ones.
+/// How recently another owner has run on any core of the member. Throttled owners do not count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Others {
     None,
@@ -58,8 +77,11 @@ pub(super) enum Others {
     Active,
 }
 
-/// Tracks whether unthrottled owners compete on this member. The age of the second-latest owner's
-/// report shows how recently two of them ran.
+/// Detects whether several owners compete for this member.
+///
+/// Each running owner reports regularly, and the latest reports of two different owners are kept.
+/// If even the older of these two is recent, then two owners are running. A throttled owner's
+/// report removes that owner.
 #[derive(Debug, Default)]
 pub(super) struct Contention {
     /// The owner IDs and times of the last reports of two owners, the latest first.
@@ -83,10 +105,10 @@ impl Contention {
     }
 }
 
-/// An owner's time on one core.
+/// An owner's CPU time on one core, and its tasks that wait for more.
 #[derive(Default)]
 pub(super) struct Credit {
-    /// Negative after a long step.
+    /// Negative after a poll that took longer than the credit that was left.
     left_ns: Cell<i64>,
     /// When one of the owner's tasks last ran, on the monotonic clock.
     ran_ns: Cell<i64>,
@@ -94,8 +116,9 @@ pub(super) struct Credit {
     throttled_until_ns: Cell<i64>,
     /// The waiting tasks, by connection.
     waiting: RefCell<FairQueue<u64, u64, Waker>>,
-    /// The connection of the last task that has run after waiting.
+    /// The connection of the last task that ran after waiting. The next round starts after it.
     served: Cell<u64>,
+    /// Whether the owner is in [`Rounds::owners`].
     is_in_rounds: Cell<bool>,
 }
 
@@ -111,7 +134,7 @@ impl Credit {
         self.throttled_until_ns.set(until_ns);
     }
 
-    /// As of when it last ran.
+    /// Whether the owner was throttled when it last ran. This avoids reading the clock.
     fn is_throttled(&self) -> bool {
         self.ran_ns.get() < self.throttled_until_ns.get()
     }
@@ -129,7 +152,8 @@ pub(super) struct Rounds {
 }
 
 impl Shares {
-    /// Runs the rounds, forever. `pause` must yield until the executor has polled for I/O.
+    /// Runs the scheduling rounds, and never returns. `pause` must yield until the executor has
+    /// polled for I/O.
     pub async fn run(&self, pause: impl AsyncFn()) {
         loop {
             poll_fn(|cx| {
@@ -148,7 +172,8 @@ impl Shares {
             let Credit { left_ns, waiting, is_in_rounds, .. } = &owner.credit;
             owner.credit.add(quantum_ns, quantum_ns);
             let mut waiting = waiting.borrow_mut();
-            // The last round may have woken more tasks than its credit let run. Those come first.
+            // The previous round may have woken more tasks than the credit allowed to run. Their
+            // connections come first, or the same connections would lose in every round.
             waiting.continue_after(owner.credit.served.get());
             let woken = if left_ns.get() > 0 { WOKEN_MAX } else { 0 };
             std::iter::from_fn(|| waiting.take_next())
@@ -175,20 +200,21 @@ impl Shares {
 }
 
 impl Share {
-    /// Notes that the owner exceeds a rate. Its requests are delayed anyway, so others need not
-    /// use the short quantum for its sake, while it must still use it for theirs.
+    /// Records that the owner has exceeded a rate limit. The owner's requests are delayed anyway,
+    /// so the other owners need not give up their long quantum for it. The throttled owner itself
+    /// always gets the short quantum.
     pub(crate) fn throttle(&self) {
         let credit = &self.owner.borrow().credit;
         credit.throttle_until(credit.ran_ns.get() + THROTTLED_NS);
     }
 
-    /// Returns the time that this connection's tasks have run since the last call. It is mostly
-    /// measured with the coarse clock, so it is exact only on average.
+    /// Returns the time that this connection's tasks have run since the previous call. The time is
+    /// mostly measured with the coarse clock, so it is exact only on average.
     pub fn take_spent(&self) -> Duration {
         Duration::from_nanos(self.spent_ns.take() as u64)
     }
 
-    /// Runs a task of this connection on its owner's credit.
+    /// Wraps a task of this connection, so that it is polled only while the owner has credit.
     pub fn paced<F: Future + Unpin>(
         self: &Rc<Share>,
         task: F,
@@ -200,7 +226,8 @@ impl Share {
 struct PacedTask<F> {
     share: Rc<Share>,
     task: F,
-    /// The owner in whose queue the task may be, and its key there.
+    /// The owner in whose queue the task may be waiting, and the task's key in that queue. The
+    /// connection can have changed its owner since.
     place: Option<(Rc<Owner>, u64)>,
 }
 

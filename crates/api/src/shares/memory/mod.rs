@@ -1,9 +1,27 @@
-//! Bounds the memory of the messages that a member must hold: a request from its first byte until its
-//! call ends, and a response from before it is built until it is sent.
+//! Bounds the memory that a member spends on its clients' requests and responses.
 //!
-//! What exceeds its connection's [share](cored_store::pool) of the pool waits in the `queue`. A
-//! response that waits for its client leaves the pool if its connection has memory to spare. A
-//! connection that `stalls` with memory of the pool loses that once others have to wait.
+//! A request of 50 bytes can ask for a response of 1 MiB. If a client sent 10,000 of them and read
+//! nothing, the member would have to buffer 10 GB. A call must therefore reserve the memory for a
+//! message before that message exists. The memory comes from the *message pool*, which consists of
+//! three budgets: for requests, for responses, and for the responses of local calls ([`Pools`]).
+//!
+//! ```text
+//! the call                              holds                               budget
+//! receives its request                  a PartialRequest                    requests
+//! is admitted                           the request, until the call ends    requests
+//! waits for the engine                  a Reservation of the expected size  responses or local
+//! waits for the client to read          that Reservation, resized           connections, or as before
+//! ```
+//!
+//! A message of up to [`UNCHARGED_BYTES`] needs none of this. For a larger one, three rules apply:
+//!
+//! 1. A call that would exceed its connection's [share](cored_store::pool) of a budget waits in the
+//!    `queue`. A greedy client thus delays only itself.
+//! 2. A finished response leaves the pool if its connection has [spare](pool::Account::spare)
+//!    memory in the budget for connections. A client that reads slowly then holds nothing that
+//!    other calls wait for.
+//! 3. A client that stops in the middle of a message, and holds memory of the pool, loses that
+//!    memory once other calls have to wait for it (`stalls`).
 
 mod queue;
 mod request;
@@ -29,37 +47,43 @@ use queue::{Queue, Waiters};
 pub use request::PartialRequest;
 use stalls::Progress;
 
-/// A call's memory up to this size is counted with its stream.
+/// A message of up to this size is not charged to the pool, because the fixed charge for each open
+/// stream covers it. Small calls thus never wait for memory.
 pub const UNCHARGED_BYTES: usize = 4 << 10;
 
-/// A stream reads at least this much at a time, whatever its window and its connection's memory.
+/// A stream reads at least this much at a time, however small its send window and its connection's
+/// spare memory are.
 const CHUNK_BYTES_MIN: usize = 16 << 10;
 
-/// A chunk up to this size may always wait for its client at the connection's expense.
+/// An unsent chunk of up to this size always leaves the pool and is charged to its connection, even
+/// if the connection has no spare memory.
 pub(crate) const KEPT_CHUNK_BYTES: usize = 3 * CHUNK_BYTES_MIN;
 
-/// A response reserves at most this fraction (1/n) of the memory, so that each can proceed beside the
-/// others. It is charged in full once it exists.
+/// One call reserves at most this fraction (1/n) of the budget for responses, so that a huge
+/// response can start while others are in progress. Once the response exists, it is charged in
+/// full.
 const RESERVED_DIVISOR: usize = 2;
 
-/// A connection waits for spare memory only up to this fraction (1/n) of the connections' budget. Much
-/// more is not spare even if it is alone.
+/// A connection waits for at most this fraction (1/n) of the budget for connections to become
+/// spare. Much more than that is never spare, even for the only connection.
 const AWAITED_SPARE_DIVISOR: usize = 4;
 
-/// After a read of one key has found a row that needs memory, this many further reads of its connection
-/// expect one too. A connection that reads only such rows then takes a second step for 0.1 % of them.
+/// After a single-key read has found a row that needs a reservation, this many further reads of its
+/// connection reserve memory in advance. On a connection that reads only large rows, just 0.1 % of
+/// the reads then need a second request to the engine.
 const LARGE_READS_EXPECTED: u16 = 1024;
 
 const EXHAUSTED: Status = Status::fixed(Code::ResourceExhausted, "etcdserver: too many requests");
 
-/// What memory is charged to; see [`Pools`].
+/// Selects one of the budgets in [`Pools`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Class {
     Request,
     #[default]
     Response,
     Local,
-    /// Only what can do without it waits for this; see [`Account::reserve_spare`].
+    /// Only a caller that can do without the memory waits for this budget; see
+    /// [`Account::reserve_spare`].
     Connection,
 }
 
@@ -75,7 +99,7 @@ impl<T> Pools<T> {
     }
 }
 
-/// One core's part of the memory for messages.
+/// One core's view of the message pool, with the calls on this core that wait for it.
 pub struct Memory(Rc<Shared>);
 
 struct Shared {
@@ -84,29 +108,34 @@ struct Shared {
     /// When the stalls are checked next.
     check_due: Cell<Instant>,
     queue: Queue,
-    /// The connections that have kept memory of the pool waiting for their clients, by number.
+    /// The connections to check for stalls, by number: those that hold memory of the pool while
+    /// they wait for their clients to send or to read.
     awaited: RefCell<BTreeMap<u64, Weak<Holder>>>,
-    /// Whether this core counts in `MemberShares::starving_cores`.
+    /// Whether this core is counted in each element of `MemberShares::starving_cores`.
     is_starving: Cell<[bool; 2]>,
     /// Wakes the task that calls [`Memory::serve`].
     server: Cell<Option<Waker>>,
 }
 
-/// One connection's share of the memory. Clones refer to the same connection. The default account
-/// is unlimited.
+/// The handle through which a connection's calls reserve memory. Clones refer to the same
+/// connection. The default account is unlimited.
 #[derive(Clone, Debug, Default)]
 pub struct Account(Option<Rc<Holder>>);
 
+/// The state of one connection, which its [`Account`]s and the queue share.
 struct Holder {
     share: Rc<Share>,
     memory: Rc<Shared>,
     waiters: Waiters,
+    /// The requests that are being received, by number.
     partial: RefCell<BTreeMap<u64, request::Entry>>,
+    /// How fast the client sends its requests.
     receiving: Progress,
+    /// How fast the client reads its responses.
     sending: Progress,
     /// Counts down from [`LARGE_READS_EXPECTED`].
     large_reads: Cell<u16>,
-    /// Set once the connection must be closed.
+    /// Set once the connection must be closed, because its client does not read.
     is_stalled: Cell<bool>,
     /// Wakes the connection's task.
     task: RefCell<Option<Waker>>,
@@ -119,22 +148,23 @@ pub struct Reservation {
     class: Class,
     /// 0 for a response of up to [`UNCHARGED_BYTES`].
     bytes: usize,
-    /// How much of its connection's [`Progress`] it accounts for.
+    /// How much this reservation has added to the awaited bytes of `Holder::sending`.
     awaited_bytes: usize,
-    /// What the engine lets a request with this reservation produce.
+    /// The most that the engine may read and return for a request with this reservation.
     pub(crate) allowance: Allowance,
-    /// Whether its call needs no quorum.
+    /// Whether the call needs no quorum.
     is_local: bool,
-    /// Whether it is from [`Account::admit_unreserved`].
+    /// Whether the reservation is the empty one from [`Account::admit_unreserved`].
     is_unreserved: bool,
-    /// Whether it has [overtaken](Holder::overtakes) its connection's responses. It then never enters
-    /// the pool, where the connection has no room left. Otherwise it would free the connection's memory
-    /// for the next one, and a client that receives nothing could overdraw the pool without a bound.
+    /// Whether the call has [overtaken](Holder::overtakes) its connection's other responses. Its
+    /// response then stays charged to the connection. If it moved to the pool, where the connection
+    /// has no room left, the connection would have spare memory for the next call to overtake. A
+    /// client that reads nothing could repeat that, and overdraw the pool without a bound.
     has_overtaken: bool,
 }
 
 impl Memory {
-    /// A connection stalls if it makes too little progress within `timeout`.
+    /// `timeout` is the time in which a client must make progress; see `stalls`.
     pub fn new(shares: Rc<Shares>, timeout: Duration) -> Memory {
         Memory(Rc::new(Shared {
             shares,
@@ -147,8 +177,8 @@ impl Memory {
         }))
     }
 
-    /// Serves the calls that wait for memory, which any core may release. One task must call this
-    /// whenever `waker` is woken, and also at the returned time, if any.
+    /// Checks for stalls, and grants memory to the waiting calls. One task per core must call this
+    /// whenever `waker` is woken, which a release on any core does, and also at the returned time.
     pub fn serve(&self, waker: &Waker) -> Option<Instant> {
         let memory = &self.0;
         let now = Instant::now();
@@ -188,7 +218,7 @@ impl Shared {
         }
     }
 
-    /// What a call that expects a response of `bytes` reserves.
+    /// How much a call reserves if it expects a response of `bytes`.
     #[inline]
     fn limit(&self, bytes: usize) -> usize {
         bytes.min(self.shares.pools.responses.size() / RESERVED_DIVISOR)
@@ -201,15 +231,19 @@ impl Holder {
         self.share.accounts.of(class)
     }
 
-    /// How much more may wait for the client outside the pool.
+    /// How many more bytes of unread responses the connection may hold outside the pool.
     fn spare(&self) -> usize {
         let account = self.account(Class::Connection);
         let bytes_max = self.memory.shares.pools.responses.size().min(pool::UNREAD_BYTES_MAX);
         account.spare().min(bytes_max.saturating_sub(account.held()))
     }
 
-    /// Whether a call takes its `bytes` from the connection's memory, instead of waiting for the
-    /// connection's other responses. A client may read those only after it has looked up a key.
+    /// Whether a small call may take its `bytes` from the connection's spare memory, instead of
+    /// waiting for the connection's other responses.
+    ///
+    /// Suppose that a client starts several large lists, which fill its share, and then looks up
+    /// one key before it reads the lists. If the lookup waited for the lists' memory, the client
+    /// would deadlock.
     fn overtakes(&self, bytes: usize) -> bool {
         bytes <= ReadLimits::KEY.bytes
             && self.account(Class::Response).held() >= ReadLimits::RANGE.bytes
@@ -237,8 +271,9 @@ impl Account {
         self.0.as_ref().map(|holder| &holder.share)
     }
 
-    /// Charges the connection for what a call holds while it waits, or derives from its request. Fails
-    /// if that exceeds the connection's share.
+    /// Charges the budget for connections with memory that a call keeps while it waits, such as the
+    /// keys that it has derived from its request. Never waits: fails with `ResourceExhausted` if
+    /// the connection has no room.
     #[inline]
     pub fn hold_request(&self, bytes: usize) -> Result<Option<Charge>, Status> {
         match &self.0 {
@@ -252,7 +287,8 @@ impl Account {
         }
     }
 
-    /// Charges a request that has already waited for its memory, as a [`PartialRequest`].
+    /// Charges a complete request to its call. Does not check the share, because the request has
+    /// already waited for its memory as a [`PartialRequest`].
     #[inline]
     pub(crate) fn charge_request(&self, bytes: usize) -> Option<Charge> {
         match &self.0 {
@@ -266,7 +302,8 @@ impl Account {
         self.reserve_for(false, bytes).await
     }
 
-    /// Like [`Account::reserve`], but a call that `is_local` does not depend on those that are not.
+    /// Like [`Account::reserve`]. If the call `is_local`, it can also use the budget for local
+    /// calls, so it never waits for calls that are waiting for a quorum.
     pub async fn reserve_for(&self, is_local: bool, bytes: usize) -> Reservation {
         let mut held = Reservation::default();
         held.account = self.clone();
@@ -289,11 +326,13 @@ impl Account {
         held
     }
 
-    /// Returns an empty reservation for the read of one key, whose row is then counted with its stream.
-    /// Returns `None` if the read should reserve memory instead:
+    /// Returns an empty reservation for a single-key read. Most rows are small enough for
+    /// [`UNCHARGED_BYTES`], and reserving for the largest row would allow few reads in flight.
+    /// Returns `None` if the read should reserve memory after all:
     ///
-    /// - The connection exceeds its share, for example with [abandoned](Reservation::abandon) reads.
-    /// - It [expects](Account::expect_large_rows) a large row, and the memory for one is free.
+    /// - The connection exceeds its share, for example with [abandoned](Reservation::abandon)
+    ///   reads.
+    /// - The connection [expects](Account::expect_large_rows) a large row, and the memory is free.
     #[inline]
     pub(crate) fn admit_unreserved(&self, is_local: bool) -> Option<Reservation> {
         let holder = self.0.as_ref()?;
@@ -319,7 +358,8 @@ impl Account {
         })
     }
 
-    /// Notes that a read has needed a second step, because it had no memory for its row.
+    /// Records that a single-key read needed a second request to the engine, because it had
+    /// reserved no memory for its row.
     pub(crate) fn expect_large_rows(&self) {
         if let Some(holder) = &self.0 {
             holder.large_reads.set(LARGE_READS_EXPECTED);
@@ -327,7 +367,8 @@ impl Account {
     }
 
     /// Reserves `bytes` for a lease renewal. Other clients can exhaust the pool with responses that
-    /// they do not read, so a renewal takes its connection's spare memory first.
+    /// they do not read, and the lease could expire while its renewal waits. A renewal therefore
+    /// takes its connection's spare memory first.
     pub(crate) async fn reserve_for_renewal(&self, bytes: usize) -> Reservation {
         if let Some(holder) = &self.0
             && bytes > UNCHARGED_BYTES
@@ -339,13 +380,13 @@ impl Account {
             held.resize(bytes);
             return held;
         }
-        // Writes never take the memory of local calls.
+        // Use the budget for local calls, because other clients' writes cannot fill it.
         self.reserve_for(true, bytes).await
     }
 
-    /// Charges the connection for `bytes` once it has that much to [spare](pool::Account::spare).
-    /// Returns `None` if it never will. Nothing takes spare memory back from a client that does not
-    /// receive, so the caller must give up after a while.
+    /// Waits until the connection has `bytes` of [spare](pool::Account::spare) memory, and charges
+    /// them. Returns `None` if that much will never be spare. Other clients may hold spare memory
+    /// indefinitely by not reading, so the caller must apply a timeout.
     pub async fn reserve_spare(&self, bytes: usize) -> Option<Charge> {
         let holder = self.0.as_ref()?;
         if holder.admit_now(Class::Connection, bytes).is_none() {
@@ -357,7 +398,7 @@ impl Account {
         Some(holder.charge(Class::Connection, bytes))
     }
 
-    /// How much a stream whose client accepts `window_bytes` should read next.
+    /// How many bytes a stream should read next, if its send window has room for `window_bytes`.
     pub(crate) fn chunk_bytes(&self, window_bytes: usize) -> usize {
         let Some(holder) = &self.0 else { return window_bytes };
         window_bytes.min(holder.spare()).max(CHUNK_BYTES_MIN)
@@ -368,8 +409,9 @@ impl Account {
         self.0.as_ref().map_or(usize::MAX, |holder| holder.spare().max(KEPT_CHUNK_BYTES))
     }
 
-    /// The messages that the connection holds of the pool. What the read of one key reserves does not
-    /// count until there is a response, because most values are far smaller.
+    /// How much of the pool the connection's messages take. Reserved memory without a response yet
+    /// is not counted up to the size of one single-key read, because most values are far smaller
+    /// than such a read reserves.
     pub fn held_bytes(&self) -> usize {
         let Some(holder) = &self.0 else { return 0 };
         let held = |class| holder.account(class).held();
@@ -385,7 +427,8 @@ impl Reservation {
         self.account.0.is_none()
     }
 
-    /// This may exceed the share, since a response can be larger than expected.
+    /// Changes the charge without checking the share, because a response can turn out larger than
+    /// expected, and then exists already.
     #[inline]
     fn resize(&mut self, bytes: usize) {
         if let Some(holder) = &self.account.0
@@ -415,8 +458,9 @@ impl Reservation {
         fits
     }
 
-    /// Grows the reservation to at least `bytes`. To avoid deadlock, the old reservation is
-    /// released while waiting.
+    /// Grows the reservation to at least `bytes`. If the call has to wait, it releases its old
+    /// reservation first. Otherwise several calls could each hold a part of the budget, and each
+    /// wait forever for the others to release theirs.
     pub async fn grow_to(&mut self, bytes: usize) {
         if !self.try_grow_to(bytes) {
             let is_local = self.is_local;
@@ -425,8 +469,9 @@ impl Reservation {
         }
     }
 
-    /// Like [`Reservation::grow_to`], for a call that keeps a response of `kept_bytes` while it waits.
-    /// Its connection is charged for that, because calls that held the pool would wait for each other.
+    /// Like [`Reservation::grow_to`], for a call that must keep a response of `kept_bytes` while it
+    /// waits, for example to convert the response to JSON. To avoid the same deadlock, the kept
+    /// response is charged to the connection instead of the pool during the wait.
     pub async fn grow_beside(&mut self, kept_bytes: usize, bytes: usize) {
         self.release();
         self.class = Class::Connection;
@@ -434,7 +479,8 @@ impl Reservation {
         *self = self.account.reserve_for(self.is_local, bytes).await;
     }
 
-    /// Whether the reservation has `bytes`, which may be more than one response may reserve.
+    /// Whether all of `bytes` are reserved. That can be false even after [`Reservation::grow_to`],
+    /// which stops at the most that one call may reserve.
     pub(crate) fn covers(&self, bytes: usize) -> bool {
         self.is_none() || bytes <= self.bytes
     }
@@ -447,14 +493,17 @@ impl Reservation {
         &self.account
     }
 
-    /// Waits until the window of the connection's owner has room; see [`Share::enter`].
+    /// Waits until the owner's request window has room; see [`Share::enter`].
     pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
         self.account.share()?.enter(self.is_local, work).await
     }
 
-    /// Called when a call ends before the engine has replied. The row of a read without a reservation
-    /// is then no longer counted with a stream, but may wait in the engine for a quorum. Its connection
-    /// and its owner are charged for it until then, even if the connection is closed.
+    /// Called when a call ends before the engine has replied.
+    ///
+    /// The row of a read without a reservation was covered by the charge for its stream. That
+    /// stream is now gone, but the row may still wait in the engine for a quorum. A client could
+    /// thus fill the memory by starting and cancelling reads. The connection and its owner are
+    /// therefore charged for the row until the engine replies, even if the connection is closed.
     pub(crate) fn abandon(&mut self) {
         if self.is_unreserved {
             self.class = Class::Connection;
@@ -462,7 +511,8 @@ impl Reservation {
         }
     }
 
-    /// Resizes the reservation to the response's actual size. From now on it waits for the client.
+    /// Called when the response exists. Resizes the reservation to the response's actual size, and
+    /// moves it out of the pool if the connection has spare memory.
     #[inline]
     pub fn start_sending(mut self, bytes: usize) -> Reservation {
         self.release();
@@ -472,15 +522,17 @@ impl Reservation {
         self
     }
 
-    /// Like [`Reservation::start_sending`], for a chunk of a stream. One of about the least size always
-    /// leaves the pool, so that streams that are not read delay nothing.
+    /// Like [`Reservation::start_sending`], for one chunk of a stream. A chunk of up to
+    /// [`KEPT_CHUNK_BYTES`] always leaves the pool, so a stream that is not read delays no other
+    /// call.
     pub(crate) fn start_sending_chunk(&mut self, bytes: usize) {
         self.release();
         self.keep(bytes, KEPT_CHUNK_BYTES);
     }
 
-    /// Charges the connection for `bytes` if it can spare them, or if they are at most `always_bytes`.
-    /// Otherwise they stay in the pool.
+    /// Charges `bytes` of an unsent response to the connection, if they are at most its spare
+    /// memory or `always_bytes`. Otherwise they stay in the pool, and the connection is checked for
+    /// stalls.
     fn keep(&mut self, bytes: usize, always_bytes: usize) {
         let Some(holder) = &self.account.0 else { return };
         if self.has_overtaken || bytes <= always_bytes.max(holder.spare()) {
@@ -495,8 +547,8 @@ impl Reservation {
         self.resize(bytes);
     }
 
-    /// Makes a backup's connection subject to the timeout for stalls. A backup holds no memory of the
-    /// pool, but only a few can be open.
+    /// Has a backup's connection checked for stalls. A backup holds no memory of the pool, but only
+    /// a few backups can be open, so a client that stops reading would block the others forever.
     pub(crate) fn start_sending_backup(mut self) -> Reservation {
         if let Some(holder) = &self.account.0 {
             self.awaited_bytes += 1;
@@ -505,7 +557,7 @@ impl Reservation {
         self
     }
 
-    /// Records that the client has received `bytes` more.
+    /// Records that the client has read `bytes` more of the response, which counts as progress.
     #[inline]
     pub fn received(&self, bytes: usize) {
         if self.awaited_bytes > 0

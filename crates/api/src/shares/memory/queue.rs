@@ -1,5 +1,17 @@
-//! The calls that wait for memory. Owners take turns, and so do the connections of each owner. The
-//! calls of one connection and class are served in order.
+//! The calls on one core that wait for memory.
+//!
+//! In a single first-in, first-out queue, a client with 1,000 waiting calls would delay another
+//! client's call by all of them. Each budget therefore has a queue that is served round-robin at
+//! two levels: the owners take turns, and so do the connections of each owner. The calls of one
+//! connection are served in order of arrival.
+//!
+//! ```text
+//! owner A   connection 1   a1 a2 a3
+//!           connection 2   a4            served as: a1 b1 a4 b2 a2 a3
+//! owner B   connection 3   b1 b2
+//! ```
+//!
+//! An owner whose next call does not fit in its share is skipped, so it blocks no other owner.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -15,24 +27,27 @@ use futures_channel::oneshot;
 use super::{Class, Holder, UNCHARGED_BYTES};
 use crate::shares::{Charge, Pools};
 
-/// The first three are the parts of the pool.
+/// The first three are the budgets of the message pool.
 const CLASSES: [Class; 4] = [Class::Request, Class::Response, Class::Local, Class::Connection];
 
-/// A connection stays in the queue until a call of [`Queue::serve`] finds that it has no waiters left.
+/// The connections that have waiting calls. A cancelled call does not remove its connection, which
+/// stays until [`Queue::serve`] finds that it has no calls left.
 #[derive(Default)]
 pub(super) struct Queue {
     /// By class.
     lines: [Line; CLASSES.len()],
 }
 
+/// The queue for one budget.
 #[derive(Default)]
 struct Line {
-    /// By owner ID. The next connection comes first.
+    /// Each owner's connections, by owner ID. The connection whose turn is next is at the front.
     owners: RefCell<BTreeMap<u64, VecDeque<Rc<Holder>>>>,
+    /// The owner that had the latest turn.
     last_owner: Cell<u64>,
 }
 
-/// A connection's calls in the queue. The limit on streams bounds them.
+/// One connection's waiting calls. Each call has a stream, so the limit on streams bounds them.
 #[derive(Default)]
 pub(super) struct Waiters {
     /// By class, and then in the order of their arrival.
@@ -43,7 +58,8 @@ pub(super) struct Waiters {
 struct Waiter {
     bytes: usize,
     since: Instant,
-    /// The charge keeps the memory until the call runs again.
+    /// Receives the granted memory. The charge keeps other calls from taking that memory before
+    /// this call's task runs again.
     served: oneshot::Sender<(Class, Charge)>,
 }
 
@@ -58,14 +74,15 @@ impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         let calls = &self.holder.waiters.calls[self.class as usize];
         if calls.borrow_mut().remove(&self.number).is_some() {
-            // The next call of its connection may be smaller.
+            // The connection's next call may be smaller, and fit immediately.
             self.holder.memory.wake_server();
         }
     }
 }
 
 impl Holder {
-    /// The class that has room for `bytes`, if any. A local call also takes memory for responses.
+    /// Returns the budget that has room for `bytes`, if any. A local call tries the budget for
+    /// responses first, which leaves the budget for local calls free for when it is needed.
     #[inline]
     fn admit(&self, class: Class, bytes: usize) -> Option<Class> {
         if class == Class::Local && self.account(Class::Response).has_room(bytes) {
@@ -79,7 +96,8 @@ impl Holder {
         fits.then_some(class)
     }
 
-    /// Like [`Holder::admit`], for a new call. It does not overtake the calls of its owner.
+    /// Like [`Holder::admit`], for a call that has just arrived. Returns `None` if the owner has
+    /// calls in the queue, or a series of small calls could overtake a large one forever.
     #[inline]
     pub(super) fn admit_now(&self, class: Class, bytes: usize) -> Option<Class> {
         let owners = self.memory.queue.lines[class as usize].owners.borrow();
@@ -89,7 +107,8 @@ impl Holder {
         self.admit(class, bytes)
     }
 
-    /// Waits for the turn of a call. The caller must then charge `bytes` to the returned class.
+    /// Queues a call, and waits until it is granted `bytes`. The caller must then charge them to
+    /// the returned budget, before it yields.
     pub(super) async fn wait(self: &Rc<Holder>, class: Class, bytes: usize) -> Class {
         crate::trace::blocked(Wait::Memory);
         let guard = WaitGuard { holder: self, class, number: self.memory.shares.number() };
@@ -104,7 +123,8 @@ impl Holder {
         granted.await.expect("a call waits until it is served or dropped").0
     }
 
-    /// Grants memory to the first or the last waiting call. Returns false if it does not fit.
+    /// Grants memory to the connection's oldest waiting call, or to its latest if `is_last`.
+    /// Returns false if that call does not fit.
     fn serve_one(&self, class: Class, is_last: bool) -> bool {
         let mut calls = self.waiters.calls[class as usize].borrow_mut();
         let entry = if is_last { calls.last_entry() } else { calls.first_entry() };
@@ -124,10 +144,12 @@ impl Queue {
         self.lines[..Class::Connection as usize].iter().all(|line| line.owners.borrow().is_empty())
     }
 
-    /// Grants memory while there is some. `waker` is woken when more is released.
+    /// Grants memory to waiting calls until none fits. `waker` is woken when memory is released.
     ///
-    /// If requests have just been evicted, the latest ones come first. Those that have queued with the
-    /// evicted ones will probably stall too, and a later one must not wait for each of them to do so.
+    /// `has_evicted` says that stalled requests have just been rejected. Suppose that 100 more
+    /// stalled connections are in the queue, and an honest request arrives. In order of arrival,
+    /// that request would wait for them to get memory and time out, one batch after another. After
+    /// an eviction, each owner's latest requests are therefore served first.
     pub(super) fn serve(&self, pools: &Pools<Pool>, has_evicted: bool, waker: &Waker) {
         for (class, line) in CLASSES.into_iter().zip(&self.lines) {
             let mut owners = line.owners.borrow_mut();
@@ -156,8 +178,12 @@ impl Queue {
         }
     }
 
-    /// Whether a request has waited for long, and whether a response has. A connection whose responses
-    /// wait for its client does not count, because that may be what it waits for.
+    /// Returns whether a call starves for the memory of its request, and whether one starves for
+    /// the memory of its response. A call starves if the start of its wait `is_long_ago`.
+    ///
+    /// A call does not count as starving for a response if its own connection has unread responses
+    /// in the pool. The call may be waiting for exactly that memory, and then harms no other
+    /// client.
     pub(super) fn starvation(&self, is_long_ago: impl Fn(Instant) -> bool) -> [bool; 2] {
         let [requests, responses, local, _] = CLASSES.map(|class| {
             let owners = self.lines[class as usize].owners.borrow();
@@ -172,8 +198,11 @@ impl Queue {
     }
 }
 
-/// Serves one call of an owner's next connection. Returns whether it could. A connection that holds
-/// nothing keeps its turn, so that smaller calls cannot starve it.
+/// Serves one call of an owner's next connection, and returns whether it could.
+///
+/// A connection whose call does not fit is normally skipped. One that holds no memory keeps its
+/// turn instead. Otherwise the small calls of the owner's other connections would take every byte
+/// as it is released, and a large call would never fit.
 fn serve_owner(connections: &mut VecDeque<Rc<Holder>>, class: Class, latest_first: bool) -> bool {
     for _ in 0..connections.len() {
         if latest_first {

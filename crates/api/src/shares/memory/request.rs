@@ -1,7 +1,16 @@
-//! The memory of a request that is being received. One that exceeds its connection's share waits, and
-//! is not read meanwhile. It holds nothing of the pool while it waits, so waiting requests cannot block
-//! each other. What has arrived of it counts toward its connection, and it is rejected only if that has
-//! no room.
+//! The memory of a request that is still being received.
+//!
+//! Suppose that requests were charged as their bytes arrived. Ten large requests could then fill
+//! the budget with their first halves, and each would wait forever for the memory of its second
+//! half. A request that has to wait therefore holds nothing of the pool:
+//!
+//! 1. The frontend calls [`PartialRequest::reserve`] with the size that the request needs.
+//! 2. If that exceeds the connection's share, the request releases its charge and waits in the
+//!    queue. The frontend does not read it meanwhile, so flow control stops the client.
+//! 3. During the wait, the bytes that have already arrived are charged to the budget for
+//!    connections. The request is rejected only if the connection has no room for them.
+//!
+//! A request that has its memory, but whose client stops sending, is evicted (see `stalls`).
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -12,6 +21,8 @@ use super::{Account, Class, EXHAUSTED, Holder, UNCHARGED_BYTES};
 use crate::shares::Charge;
 use crate::status::Status;
 
+/// The charge of a [`PartialRequest`]. The connection holds it, so that an eviction can release the
+/// memory without waiting for the request's task.
 pub(super) struct Entry {
     charge: Charge,
     began: Instant,
@@ -35,7 +46,8 @@ impl Account {
 }
 
 impl Holder {
-    /// Makes the partial requests fail that began at a time that `is_long_ago`.
+    /// Evicts the partial requests whose start `is_long_ago`: releases their memory, and wakes
+    /// their tasks, which then fail with `ResourceExhausted`.
     pub(super) fn evict_requests(&self, is_long_ago: impl Fn(Instant) -> bool) {
         let mut partial = self.partial.borrow_mut();
         for (_, Entry { charge, waker, .. }) in
@@ -50,8 +62,9 @@ impl Holder {
 }
 
 impl PartialRequest {
-    /// Changes the charge to `bytes`, and waits if that exceeds the share. `held_bytes` is what the
-    /// request takes meanwhile. Fails if the connection has no room for that.
+    /// Changes the charge to `bytes`, and waits if that exceeds the share. `held_bytes` is the
+    /// memory that the request occupies during the wait. Fails with `ResourceExhausted` if the
+    /// connection has no room for `held_bytes`.
     pub async fn reserve(&mut self, bytes: usize, held_bytes: usize) -> Result<(), Status> {
         if !self.try_reserve(bytes) {
             let holder = self.account.0.as_ref().expect("an unlimited request never waits");
@@ -64,7 +77,8 @@ impl PartialRequest {
 
     /// Like [`PartialRequest::reserve`], but releases the charge and returns false instead of waiting.
     pub fn try_reserve(&mut self, bytes: usize) -> bool {
-        // A request gets the same share whether it arrives whole or in parts.
+        // Release first, so that a request that grows in several increments gets the same share as
+        // one that arrives whole.
         self.release();
         if let Some(holder) = &self.account.0
             && bytes > UNCHARGED_BYTES
@@ -100,12 +114,14 @@ impl PartialRequest {
         Ok(())
     }
 
-    /// Charges the connection for a buffer that stays while its call does something else.
+    /// Charges the connection for a buffer that the call keeps while it is not receiving; see
+    /// [`Account::hold_request`].
     pub fn hold(&self, bytes: usize) -> Result<Option<Charge>, Status> {
         self.account.hold_request(bytes)
     }
 
-    /// Waits for `more`, the next part of the request. Fails if it is evicted in the meantime.
+    /// Waits for `more`, which yields the request's next bytes. Fails if the request is evicted
+    /// first.
     pub async fn wait<T>(&self, more: impl Future<Output = T>) -> Result<T, Status> {
         let mut more = pin!(more);
         poll_fn(|cx| {

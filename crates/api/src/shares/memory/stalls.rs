@@ -1,9 +1,25 @@
 //! Takes the pool's memory back from clients that stop in the middle of a message.
 //!
-//! A connection *stalls* if it makes too little progress within the timeout. That has no consequence
-//! until a call on any core *starves*: it has had to wait for a quarter of the timeout. Then a
-//! connection that stalls in sending its requests has them rejected, and one that stalls in receiving
-//! its responses is closed.
+//! A client can send half of a large request and stop, or never read a large response. It then
+//! holds memory of the pool, and a few such clients would block all large calls. A plain timeout
+//! would also cut off honest clients on slow links, when nobody needs their memory. The member
+//! therefore acts only if two things are true:
+//!
+//! - The connection *stalls*: its client has made too little progress within the timeout.
+//! - A call on any core *starves*: it has waited for that kind of memory for a quarter of the
+//!   timeout.
+//!
+//! A connection that stalls while sending has its unfinished requests rejected. A connection that
+//! stalls while reading is closed. For example, with a timeout of 4 s:
+//!
+//! ```text
+//!  0 s   client A stops reading a response that fills most of the pool
+//!  4 s   A's connection stalls, but no call is waiting, so nothing happens
+//! 20 s   client B's call needs that memory, and waits
+//! 21 s   B's call starves. The next check closes A's connection, and B gets the memory
+//! ```
+//!
+//! A client that does not read is eventually closed even if no call starves ([`TIMEOUTS_MAX`]).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,20 +30,23 @@ use std::time::{Duration, Instant};
 use super::{Account, Holder, Shared, UNCHARGED_BYTES};
 use crate::stream::register;
 
-/// After this many timeouts, a connection that does not receive is closed even if nobody starves.
+/// After this many timeouts, a connection whose client does not read is closed even if no call
+/// starves.
 const TIMEOUTS_MAX: u32 = 60;
 
-/// Requests make progress by this much. Responses must make a quarter of what waits, because a client
-/// can ask for much more than it could send.
+/// A client makes progress with its requests by sending more than this. To make progress with its
+/// responses, it must read a quarter of those that are in the pool. A fixed amount would be too
+/// little there, because a client can ask for much more data than it could send.
 const REQUEST_PROGRESS_BYTES: usize = 64 << 10;
 
-/// One direction of a connection.
+/// Measures a client's progress in one direction: sending requests, or reading responses.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// The memory of the pool that waits for the client.
+    /// The memory of the pool that is held until the client has sent or read a message.
     awaited_bytes: Cell<usize>,
-    /// What the client has transferred of that since the last progress, and when that was.
+    /// The bytes that the client has transferred after `since`.
     transferred_bytes: Cell<usize>,
+    /// When the client last made progress, or the member began to wait for it.
     since: Cell<Option<Instant>>,
 }
 
@@ -44,7 +63,8 @@ impl Progress {
         self.awaited_bytes.update(|awaited| awaited - bytes);
     }
 
-    /// The time since the client last transferred more than `bytes`.
+    /// Returns the time since the client last made progress, which takes more than `bytes`.
+    /// Restarts the measurement if the client has just made progress.
     fn stalled_for(&self, bytes: usize, now: Instant) -> Duration {
         if self.awaited_bytes.get() == 0 || self.transferred_bytes.get() > bytes {
             self.transferred_bytes.set(0);
@@ -55,7 +75,8 @@ impl Progress {
 }
 
 impl Holder {
-    /// Records that `bytes` more wait for the client.
+    /// Records that `bytes` more of the pool are held until the client sends or reads. If they are
+    /// the first, starts the timeout, and adds the connection to those that are checked for stalls.
     pub(super) fn await_client(self: &Rc<Holder>, progress: &Progress, bytes: usize) {
         if progress.awaited_bytes.replace(progress.awaited_bytes.get() + bytes) > 0 {
             return;
@@ -75,7 +96,8 @@ impl Shared {
         self.timeout / 4
     }
 
-    /// Acts on the connections that have stalled. Returns whether it has rejected any requests.
+    /// Publishes whether a call starves on this core, and then evicts the requests or closes the
+    /// connections that have stalled. Returns whether any connection was subject to eviction.
     pub(super) fn check_stalls(&self, now: Instant) -> bool {
         let starving = self.queue.starvation(|since| now - since >= self.check_interval());
         let cores = &self.shares.member.starving_cores;
@@ -97,7 +119,8 @@ impl Shared {
                 holder.evict_requests(|began| now - began > self.timeout);
                 has_evicted = true;
             }
-            // A backup counts as one byte.
+            // A backup counts as one awaited byte. Closing its connection would free no memory, so
+            // it always gets the long timeout.
             let is_in_the_way = responses_starve && sending.awaited_bytes() > UNCHARGED_BYTES;
             let timeout = self.timeout.saturating_mul(if is_in_the_way { 1 } else { TIMEOUTS_MAX });
             if sending.stalled_for(sending.awaited_bytes() / 4, now) > timeout {
@@ -113,7 +136,8 @@ impl Shared {
 }
 
 impl Account {
-    /// Ready once the connection must be closed, because its client does not receive its responses.
+    /// Returns `Ready` once the connection must be closed, because its client does not read its
+    /// responses.
     #[inline]
     pub fn poll_stalled(&self, cx: &Context<'_>) -> Poll<()> {
         let Some(holder) = &self.0 else { return Poll::Pending };
