@@ -4,6 +4,7 @@
 
 mod imports;
 mod style;
+mod terms;
 
 use std::fs;
 use std::path::{Path, PathBuf};
