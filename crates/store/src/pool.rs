@@ -1,17 +1,54 @@
-//! Divides something that clients share, usually memory, between their connections. Each connection
-//! has an [`Account`] and an *owner*: its user, or else its address.
+//! Divides a limited resource, usually memory, fairly between the connections of a member.
 //!
-//! **No connection may hold more than twice what remains free for the others.** A connection thus
-//! gets about two thirds of an otherwise empty pool. An owner may hold three times what remains free.
-//! It thus gets about three quarters of the pool, however many connections it opens. The next owner
-//! gets the same fractions of the rest. Both rules compare with what is free *before* an addition,
-//! so a single large addition can exceed these fractions.
+//! Suppose that one client requests large responses and never reads them. If memory went to whoever
+//! asks first, that client would take all of it, and everybody else would wait. An equal limit for
+//! each connection would prevent that, but a lone client could then use only a sliver of an idle
+//! member, and a greedy one would open more connections.
 //!
-//! A connection's *share* is what these two rules let it hold. A pool only counts. The caller
-//! decides whether a client that exceeds its share waits or is rejected.
+//! So the limit depends on how much is still free. Each connection has an [`Account`], and belongs
+//! to an *owner*: its user, or else its address. A connection's *share* is what it may hold under
+//! these two rules:
 //!
-//! The size belongs to the member: it is a [`Budget`], of which each core has a [`Pool`]. A core
-//! publishes its counts in whole *steps*, so that most changes write to no shared memory.
+//! 1. A connection may hold at most twice as much as is free.
+//! 2. All connections of one owner together may hold at most three times as much as is free.
+//!
+//! For example, three connections take all that they can of 120 MiB, one after the other:
+//!
+//! ```text
+//! connection             takes    free afterwards   it stops because
+//! Alice's first          80 MiB   40 MiB            rule 1: 80 = 2 × 40
+//! Alice's second         10 MiB   30 MiB            rule 2: 80 + 10 = 3 × 30
+//! Bob's first            20 MiB   10 MiB            rule 1: 20 = 2 × 10
+//! ```
+//!
+//! A connection thus gets two thirds of what the others leave, and an owner three quarters, however
+//! many connections it opens. Both rules compare with what is free **before** an addition, so one
+//! large addition can exceed these fractions: Alice could have taken all 120 MiB with one request.
+//!
+//! This module only counts. It allocates nothing, and takes nothing back. The caller checks before
+//! it adds to an account, and the check depends on what the caller would do without the memory:
+//!
+//! ```text
+//! the caller would       it checks              which allows
+//! fail the call          Account::may_hold      the share, or a small guaranteed amount
+//! wait                   Account::may_proceed   the share, or any amount if the owner holds nothing
+//! manage without it      Account::spare         less than the share
+//! ```
+//!
+//! # Counting on several cores
+//!
+//! The resource belongs to the whole member, as a [`Budget`]. If every request updated one shared
+//! counter, the cores would contend for its cache line. So each core counts in a [`Pool`] of its
+//! own, and publishes its count rounded down to a multiple of a *granule*. Most changes then write
+//! to no shared memory. With a granule of 2 MiB:
+//!
+//! ```text
+//!          holds     publishes   sees a total of
+//! core 0   5.5 MiB   4 MiB       4 + 2 + its own unpublished 1.5 = 7.5 MiB
+//! core 1   3 MiB     2 MiB       4 + 2 + its own unpublished 1   = 7 MiB
+//! ```
+//!
+//! The true total is 8.5 MiB. A core underestimates it by less than one granule for each other core.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,66 +58,83 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Waker;
 
-/// However much memory is unused, a connection takes no spare memory for its unread responses once it
-/// holds this much.
+/// A connection that holds this much gets no [spare memory](Account::spare) for responses that its
+/// client has not read, however much of the budget is free.
 pub const UNREAD_BYTES_MAX: usize = 64 << 20;
 
-/// What all cores together have not published is at most this fraction (1/n) of a budget.
+/// The granule is chosen so that the unpublished amounts of all cores add up to at most this fraction
+/// (1/n) of a budget's initial size.
 const UNPUBLISHED_SHARE: usize = 16;
 
-/// An owner may hold this fraction (1/n) of a budget even if others have used it up. The member then
-/// closes the largest connections, instead of rejecting the calls of small ones.
+/// An owner may hold this fraction (1/n) of a budget even if other owners have used the budget up.
+/// Otherwise a few large clients could make the calls of all small clients fail. If the budget is
+/// exceeded as a result, the member closes the largest connections.
 const GUARANTEED_SHARE: usize = 64;
 
-/// Beyond that, [spare](Account::spare) amounts never come from the last part (1/n) of a budget.
+/// The last fraction (1/n) of a budget is kept for what connections cannot do without. It does not
+/// count as [spare memory](Account::spare), apart from an owner's guaranteed amount.
 const ESSENTIAL_SHARE: usize = 4;
 
-/// A resource that the cores of a member share. Clones refer to the same budget.
+/// An amount of a resource, such as the bytes for responses, that all cores of a member draw from.
+/// Clones refer to the same budget.
 #[derive(Clone, Debug, Default)]
 pub struct Budget(Arc<Published>);
 
+/// The state of a [`Budget`], which all cores read and write.
 #[derive(Debug, Default)]
 struct Published {
     size: AtomicUsize,
-    /// A step is this plus one, a power of two.
+    /// The granule minus one. The granule is a power of two, so `count & step_mask` is the
+    /// unpublished remainder of a core's count.
     step_mask: usize,
+    /// The sum of the counts that the cores have published.
     held: Arc<AtomicUsize>,
-    /// What each owner holds, by owner ID.
+    /// The same sum for each owner, by owner ID. The last core on which an owner has an account
+    /// removes the owner from this map.
     owners: Mutex<BTreeMap<u64, Weak<AtomicUsize>>>,
-    /// The tasks that wait for a release, by the address of their pool.
+    /// The tasks that wait for any core to release something. Each pool has at most one, and the key
+    /// is the pool's address in memory.
     wakers: Mutex<BTreeMap<usize, Waker>>,
-    /// Whether there are any, which is cheaper to read.
+    /// Whether `wakers` has any tasks. A release reads this flag, so that it rarely takes the lock.
     has_wakers: AtomicBool,
 }
 
 /// One core's view of a [`Budget`]. Clones refer to the same pool.
 ///
-/// Invariants: the pool's own count is the sum over its accounts, and an owner's own count is the sum
-/// over that owner's accounts. The pool has an entry for an owner only while the owner has an account.
+/// Invariants:
+/// - This core's count for the pool is the sum of all accounts on this core.
+/// - This core's count for an owner is the sum of that owner's accounts on this core.
+/// - The pool has a count for an owner only while that owner has an account on this core.
 #[derive(Clone, Default)]
 pub struct Pool {
     totals: Rc<Totals>,
 }
 
+/// The state of a [`Pool`], which only its core uses.
 #[derive(Default)]
 struct Totals {
     budget: Budget,
     held: Count,
-    /// What each owner holds, by owner ID. The owner's accounts share the count.
+    /// What each owner holds, by owner ID. Each of the owner's accounts refers to the same count.
     owners: RefCell<BTreeMap<u64, Rc<Count>>>,
+    /// This core's task that waits for a release. It is also in [`Published::wakers`], but a release
+    /// on this core must wake it even if that release is too small to be published.
     waker: Cell<Option<Waker>>,
 }
 
-/// A sum over all cores, which is exact for this core's part.
+/// A sum over all cores, as one core sees it: exact for this core, and rounded down to whole granules
+/// for each other core.
 #[derive(Debug, Default)]
 struct Count {
+    /// The exact amount on this core.
     own: Cell<usize>,
-    /// The sum of each core's whole steps.
+    /// The sum of every core's `own`, each rounded down to whole granules.
     published: Arc<AtomicUsize>,
+    /// A copy of [`Published::step_mask`].
     step_mask: usize,
 }
 
-/// What one connection holds of a pool.
+/// The amount that one connection holds of a budget. Dropping the account releases that amount.
 #[derive(Debug, Default)]
 pub struct Account {
     pool: Pool,
@@ -94,7 +148,8 @@ struct Owner {
     id: u64,
     /// The total of all of the owner's accounts.
     held: Rc<Count>,
-    /// The factor by which `held` is multiplied when the owner's share is checked.
+    /// The factor by which `held` is multiplied when the owner's share is checked. An owner with a
+    /// weight of 1 gets three quarters of an empty budget, and one with 24 gets a ninth.
     weight: usize,
 }
 
@@ -111,6 +166,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Budget {
+    /// `size` is in the unit of the resource, usually bytes. `cores` is the number of pools that will
+    /// draw from the budget, and must not be 0.
     pub fn new(size: usize, cores: usize) -> Budget {
         let step = (size / UNPUBLISHED_SHARE / cores).max(1);
         let step_mask = (1 << step.ilog2()) - 1;
@@ -121,12 +178,13 @@ impl Budget {
         self.0.size.load(SeqCst)
     }
 
-    /// Does not wake those who wait for a release.
+    /// Changes the size, but not the granule. Accounts keep what they hold, even if the budget is now
+    /// smaller than that. Tasks that wait for a release are not woken, even if the budget has grown.
     pub fn resize(&self, size: usize) {
         self.0.size.store(size, SeqCst);
     }
 
-    /// What the cores have published.
+    /// The total that all accounts hold, without the remainders that the cores have not published.
     pub fn held(&self) -> usize {
         self.0.held.load(SeqCst)
     }
@@ -147,7 +205,8 @@ impl Count {
         self.published.load(SeqCst) + (self.own.get() & self.step_mask)
     }
 
-    /// Returns whether the published sum has changed.
+    /// Replaces an amount of `before` on this core with one of `now`. Returns whether the published
+    /// sum has changed, which it does only if this core's count crosses a multiple of the granule.
     #[inline]
     fn change(&self, before: usize, now: usize) -> bool {
         let old = self.own.get();
@@ -174,8 +233,8 @@ impl Pool {
         self.totals.budget.size()
     }
 
-    /// The total of all accounts on all cores. It can exceed the size, because [`Account::change`]
-    /// checks no limit.
+    /// The total of all accounts on all cores, without what other cores have not published. The total
+    /// can exceed the size, because [`Account::change`] checks no limit.
     #[inline]
     pub fn held(&self) -> usize {
         self.totals.held.get()
@@ -186,8 +245,16 @@ impl Pool {
         self.size().saturating_sub(self.held())
     }
 
-    /// Wakes `waker` once, when any core has released something. Call it before checking what is
-    /// free. A pool keeps only the latest waker.
+    /// Wakes `waker` when this core next releases something, or another core publishes a release. A
+    /// pool keeps only the latest waker, and the task must register again after it was woken.
+    ///
+    /// Call this method **before** checking what is free. In the other order, a wake-up can be lost:
+    ///
+    /// ```text
+    /// core 0   finds that nothing is free
+    /// core 1   releases all that it holds, and finds no waker
+    /// core 0   registers its waker, and waits although the budget is free
+    /// ```
     pub fn wake_on_release(&self, waker: &Waker) {
         self.totals.waker.set(Some(waker.clone()));
         let published = &self.totals.budget.0;
@@ -201,6 +268,8 @@ impl Pool {
         Account { pool: self.clone(), held: Cell::new(0), owner: self.join(owner, 1).into() }
     }
 
+    /// Returns a new account's reference to the owner `id`. Creates the owner's count if this is the
+    /// owner's first account on this core.
     fn join(&self, id: u64, weight: usize) -> Owner {
         let mut owners = self.totals.owners.borrow_mut();
         let held = owners.entry(id).or_insert_with(|| {
@@ -213,6 +282,8 @@ impl Pool {
         Owner { id, held: Rc::clone(held), weight }
     }
 
+    /// Drops an account's reference to its owner, and forgets an owner that has no accounts left.
+    /// Otherwise the maps would grow with every address that has ever connected.
     fn leave(&self, Owner { id, held, .. }: Owner) {
         // The count has one reference in the map `owners`, and one in each of the owner's accounts.
         // A count of 2 thus means that the account that is leaving is the owner's last on this core.
@@ -245,15 +316,17 @@ impl Account {
         self.held.get()
     }
 
-    /// The total that all of the owner's connections hold on all cores, multiplied by its weight.
+    /// The total that all of the owner's connections hold on all cores, multiplied by the owner's
+    /// weight.
     #[inline]
     pub fn held_by_owner(&self) -> usize {
         let owner = self.owner.borrow();
         owner.weight * owner.held.get()
     }
 
-    /// Moves the account, with all that it holds, to another owner. A `weight` above 1 makes that
-    /// owner's share smaller.
+    /// Moves the account, with all that it holds, to another owner. For example, a connection belongs
+    /// to its address until a user makes a call on it. A `weight` above 1 makes the new owner's share
+    /// smaller.
     pub fn give_to(&self, owner: u64, weight: usize) {
         let held = self.held();
         self.change(held, 0);
@@ -262,7 +335,12 @@ impl Account {
         self.change(0, held);
     }
 
-    /// Replaces a held amount of `before` with one of `now`, without checking the share.
+    /// Replaces a held amount of `before` with one of `now`, without checking the share. For example,
+    /// `change(0, 100)` takes 100, and `change(100, 40)` releases 60 of them. A release wakes the
+    /// tasks that [wait for one](Pool::wake_on_release).
+    ///
+    /// # Panics
+    /// If the account holds less than `before`.
     #[inline]
     pub fn change(&self, before: usize, now: usize) {
         assert!(before <= self.held(), "an account releases more than it holds");
@@ -280,27 +358,39 @@ impl Account {
         }
     }
 
-    /// Whether `more` is within the share.
+    /// Whether the connection may add `more` within its share: `more` is free, and both rules in the
+    /// module's description allow the new totals.
     #[inline]
     pub fn has_room(&self, more: usize) -> bool {
         let needed = more.max((self.held() + more) / 2).max((self.held_by_owner() + more) / 3);
         needed <= self.pool.free()
     }
 
-    /// For a caller that otherwise waits. An owner that holds nothing may take any amount as long as
-    /// something is free, so small requests cannot starve a large one.
+    /// Whether a call that would otherwise wait may add `more` now.
+    ///
+    /// Suppose that a request needs 50 MiB, and a stream of small requests never leaves more than
+    /// 40 MiB free. With [`Account::has_room`] alone, the large request would starve. So an owner that
+    /// holds nothing may take any amount, as long as anything is free.
     #[inline]
     pub fn may_proceed(&self, more: usize) -> bool {
         self.has_room(more) || self.held_by_owner() == 0 && self.pool.free() > 0
     }
 
-    /// For a caller that otherwise fails.
+    /// Whether a call that would otherwise fail may add `more`. Besides its share, an owner may always
+    /// hold a small guaranteed amount (`GUARANTEED_SHARE`), even if nothing is free.
     pub fn may_hold(&self, more: usize) -> bool {
         self.held_by_owner() + more <= self.pool.size() / GUARANTEED_SHARE || self.has_room(more)
     }
 
-    /// How much more the connection may take for something that it can do without. That leaves room
-    /// for what it cannot do without, and for others. Half of its owner's guarantee is always spare.
+    /// How much more the connection may take for something that it can do without, such as reading
+    /// events ahead of a slow client.
+    ///
+    /// If such uses took the whole share, the connection's next stream or watcher would be rejected.
+    /// So stricter rules apply. The last quarter of the budget does not count as free. After the
+    /// addition, the connection may hold only as much as is still free, and its owner twice as much.
+    /// Of an empty budget of 120 MiB, a connection thus gets 45 MiB, where its share is 80.
+    ///
+    /// An owner can always take spare memory up to half of its guaranteed amount.
     pub fn spare(&self) -> usize {
         let free = self.pool.free().saturating_sub(self.pool.size() / ESSENTIAL_SHARE);
         let of_connection = free.saturating_sub(self.held()) / 2;
@@ -309,7 +399,7 @@ impl Account {
         of_connection.min(of_owner).max(guaranteed.saturating_sub(self.held_by_owner()))
     }
 
-    /// Creates a charge of 0.
+    /// Creates a charge of 0 on this account. [`Charge::set`] changes its amount.
     pub fn charge(self: &Rc<Account>) -> Charge {
         Charge { account: Rc::clone(self), amount: 0 }
     }
