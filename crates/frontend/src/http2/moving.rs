@@ -1,5 +1,16 @@
 //! The task of a streaming gRPC call, which can end with the call suspended, so that its connection
 //! can move to another core. [`cored_api::handover`] has the protocol.
+//!
+//! A connection moves between two calls. Its watch and keep-alive streams move with it, together with
+//! the responses that the client has not read. A watcher continues after its last event. The client
+//! notices at most a pause of about 0.2 s, while the unary calls in progress finish. A connection
+//! stays on its core while any of these applies:
+//!
+//! - It has another kind of stream, such as a backup, or any stream on a standby.
+//! - It has a call that waits for long, such as for a lock.
+//! - It has more than `STREAMS_MAX` streams, or a stream with more than 4,096 watchers.
+//! - One of its watch streams is in the middle of sending a revision.
+//! - The output that waits for its client has reached 1 MiB.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

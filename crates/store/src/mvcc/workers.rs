@@ -1,5 +1,9 @@
 //! Divides the work of a checkpoint among threads. The results are in the order of their inputs, so
 //! they do not depend on how the threads are scheduled, or on whether there are any.
+//!
+//! A build divides the index by ranges of blocks, and the values by runs within a segment. The calling
+//! thread works too, and then writes the results. Keys that are all appended belong to the last block,
+//! so a single thread adds them. The engine chooses the number of threads for each build.
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

@@ -15,7 +15,7 @@
 //! The sender omits the segments that the receiver has already: those of its own checkpoint, and
 //! those that an interrupted copy has completed. So a copy resumes, and a member that has fallen
 //! behind again during a long copy needs only what is new. Segments are recognized by their random
-//! ID, so one without an ID is always sent.
+//! ID, so one without an ID is always sent. Blocks need no ID, because a copy includes all of them.
 //!
 //! The receiver keeps its own checkpoint until the copy is complete, because it may be part of the
 //! quorum for what is in it. If the disk has no room for both, both members defragment theirs, so

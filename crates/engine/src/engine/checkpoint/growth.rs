@@ -1,6 +1,9 @@
 //! Tracks a core's log and memory usage since the last checkpoint started. Either can make the next
 //! checkpoint due, and neither can be derived from the other. Small values need far more memory
 //! than log space, whereas a small write that is logged alone takes a whole 4 KiB block of the log.
+//!
+//! A version still counts after a compaction has removed it from memory. It remains in the log, so
+//! the recovery after a crash would need that memory again.
 
 use cored_store::mvcc::Store;
 use cored_store::types::CoreId;

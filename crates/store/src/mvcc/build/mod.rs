@@ -11,6 +11,36 @@
 //! A build drops garbage, the versions that a compaction removes. Its input is immutable, so it may
 //! take arbitrarily long. Its [workers](super::Workers) encode the data, and the caller's `Sink` writes
 //! it on the calling thread; `memory` has a sink for tests.
+//!
+//! # A delta, or the blocks
+//!
+//! Scattered writes change a few versions in every block, so writing the changed blocks would rewrite
+//! the whole index for each checkpoint. A build therefore writes a delta, except in these cases:
+//!
+//! - The deltas have reached the size of the blocks that they change. Appended keys and small stores
+//!   therefore need few deltas or none.
+//! - Writing those blocks would free a quarter of them, after a compaction.
+//! - There are `DELTAS_MAX` deltas, the files are being defragmented, or further deltas would take
+//!   the disk space that deleting and compacting need.
+//! - A file of the index is corrupt, a build has failed halfway, or the cluster version is 0.7.
+//!
+//! In the first three cases, the changed blocks may not fit on the disk. If there are deltas already,
+//! the build then writes another one, up to twice `DELTAS_MAX`, so that deleting and compacting still
+//! free the WAL and the values. The files of the index shrink only once all changed blocks fit.
+//!
+//! # Cost
+//!
+//! Unless the disk is about to be full, the work of builds is proportional to the bytes that clients
+//! write, whatever the size of the store or of the member's memory. The simulation checks that in
+//! `scaling/amplification.rs`.
+//!
+//! - A value is written to one segment, and cleaning copies a bounded fraction of the values.
+//! - A changed version is written to a delta, and the next rewrite of the blocks costs at most twice
+//!   the deltas. With large values, the deltas are small, and reach `DELTAS_MAX` first. By then,
+//!   those checkpoints have written three times as many bytes of values as the largest index has.
+//! - The merge in memory passes over the whole index. But the memory plan limits the index to about
+//!   20 times the new versions that make a checkpoint due. And the merge copies runs of unchanged
+//!   keys without decoding them, so such a key costs about a hundredth of a put.
 
 mod bulk;
 mod changes;

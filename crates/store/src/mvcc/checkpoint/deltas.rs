@@ -14,6 +14,8 @@
 //! ```
 //!
 //! Startup loads the blocks, and repeats the merges.
+//!
+//! A copy for another member and a native backup include the deltas, as they are on the disk.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
