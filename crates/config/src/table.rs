@@ -550,8 +550,8 @@ pub const FLAGS: &[Flag] = &[
         "checkpoint-wal-bytes",
         "268435456",
         Form::Count,
-        "Write a checkpoint after this many bytes of WAL, or when new data occupies an eighth of\n\
-         memory. If unset, the limit is lower for a small store and higher for a large one.",
+        "Write a checkpoint after this many bytes of WAL, or sooner when new data fills its part\n\
+         of memory. If unset, the limit is lower for a small store and higher for a large one.",
     ),
     own("disk-iops", "0", Form::Count, "The disk's limit in IOPS, at least 100. 0 for none."),
     own(
