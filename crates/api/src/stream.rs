@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-pub use cored_store::watch::{MessageRun, Part};
+pub use cored_store::watch::{MessagePart, MessageRun};
 
 use crate::handover::Handover;
 use crate::status::Status;
@@ -144,7 +144,7 @@ impl Requests {
 
     /// `Some` if the next run is only a part of a message.
     #[inline]
-    pub fn next_part(&self) -> Option<Part> {
+    pub fn next_part(&self) -> Option<MessagePart> {
         self.0.borrow().queue.front()?.part()
     }
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::{Buf, BytesMut};
 use cored_api::status::{Code, Status};
-use cored_api::stream::{MessageRun, Part, Requests};
+use cored_api::stream::{MessagePart, MessageRun, Requests};
 use cored_proto::Kind;
 use http::HeaderMap;
 use http_body::Frame;
@@ -33,7 +33,7 @@ pub(super) trait StreamEncoder {
     /// Waits until the encoder has memory for `part`, which is next. `unsent` are its earlier chunks.
     fn poll_memory(
         &mut self,
-        _part: Part,
+        _part: MessagePart,
         _unsent: &UnsentChunks,
         _: &mut Context<'_>,
     ) -> Poll<()> {
@@ -52,7 +52,7 @@ pub(super) struct Frames;
 impl StreamEncoder for Frames {
     fn chunk(&mut self, output: &mut Requests) -> (Option<Chunk>, usize) {
         let first = output.pop_run().expect("a message is queued");
-        if let Some(Part { message_bytes, offset, .. }) = first.part() {
+        if let Some(MessagePart { message_bytes, offset, .. }) = first.part() {
             let (bytes, _) = first.split_first();
             if offset == 0 {
                 return (Some(Chunk::first_part(message_bytes, bytes)), 1);

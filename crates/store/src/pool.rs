@@ -84,9 +84,9 @@ pub struct Budget(Arc<Published>);
 #[derive(Debug, Default)]
 struct Published {
     size: AtomicUsize,
-    /// The granule minus one. The granule is a power of two, so `count & step_mask` is the
+    /// The granule minus one. The granule is a power of two, so `count & granule_mask` is the
     /// unpublished remainder of a core's count.
-    step_mask: usize,
+    granule_mask: usize,
     /// The sum of the counts that the cores have published.
     held: Arc<AtomicUsize>,
     /// The same sum for each owner, by owner ID. The last core on which an owner has an account
@@ -130,8 +130,8 @@ struct Count {
     own: Cell<usize>,
     /// The sum of every core's `own`, each rounded down to whole granules.
     published: Arc<AtomicUsize>,
-    /// A copy of [`Published::step_mask`].
-    step_mask: usize,
+    /// A copy of [`Published::granule_mask`].
+    granule_mask: usize,
 }
 
 /// The amount that one connection holds of a budget. Dropping the account releases that amount.
@@ -169,9 +169,9 @@ impl Budget {
     /// `size` is in the unit of the resource, usually bytes. `cores` is the number of pools that will
     /// draw from the budget, and must not be 0.
     pub fn new(size: usize, cores: usize) -> Budget {
-        let step = (size / UNPUBLISHED_SHARE / cores).max(1);
-        let step_mask = (1 << step.ilog2()) - 1;
-        Budget(Arc::new(Published { size: size.into(), step_mask, ..Published::default() }))
+        let granule = (size / UNPUBLISHED_SHARE / cores).max(1);
+        let granule_mask = (1 << granule.ilog2()) - 1;
+        Budget(Arc::new(Published { size: size.into(), granule_mask, ..Published::default() }))
     }
 
     pub fn size(&self) -> usize {
@@ -202,7 +202,7 @@ impl Budget {
 impl Count {
     #[inline]
     fn get(&self) -> usize {
-        self.published.load(SeqCst) + (self.own.get() & self.step_mask)
+        self.published.load(SeqCst) + (self.own.get() & self.granule_mask)
     }
 
     /// Replaces an amount of `before` on this core with one of `now`. Returns whether the published
@@ -212,7 +212,7 @@ impl Count {
         let old = self.own.get();
         let new = old + now - before;
         self.own.set(new);
-        let difference = (new & !self.step_mask).wrapping_sub(old & !self.step_mask);
+        let difference = (new & !self.granule_mask).wrapping_sub(old & !self.granule_mask);
         if difference != 0 {
             // For a decrease, the difference has wrapped around, and adding it subtracts.
             self.published.fetch_add(difference, SeqCst);
@@ -223,8 +223,9 @@ impl Count {
 
 impl Pool {
     pub fn new(budget: &Budget) -> Pool {
-        let Published { held, step_mask, .. } = &*budget.0;
-        let held = Count { own: Cell::new(0), published: Arc::clone(held), step_mask: *step_mask };
+        let Published { held, granule_mask, .. } = &*budget.0;
+        let held =
+            Count { own: Cell::new(0), published: Arc::clone(held), granule_mask: *granule_mask };
         Pool { totals: Rc::new(Totals { budget: budget.clone(), held, ..Totals::default() }) }
     }
 
@@ -273,11 +274,11 @@ impl Pool {
     fn join(&self, id: u64, weight: usize) -> Owner {
         let mut owners = self.totals.owners.borrow_mut();
         let held = owners.entry(id).or_insert_with(|| {
-            let Published { owners, step_mask, .. } = &*self.totals.budget.0;
+            let Published { owners, granule_mask, .. } = &*self.totals.budget.0;
             let mut owners = lock(owners);
             let published = owners.get(&id).and_then(Weak::upgrade).unwrap_or_default();
             owners.insert(id, Arc::downgrade(&published));
-            Rc::new(Count { own: Cell::new(0), published, step_mask: *step_mask })
+            Rc::new(Count { own: Cell::new(0), published, granule_mask: *granule_mask })
         });
         Owner { id, held: Rc::clone(held), weight }
     }

@@ -39,16 +39,16 @@ pub(crate) const RESPONSE_TXN: u8 = field(4);
 /// `DeleteRangeResponse.prev_kvs`.
 pub(crate) const PREV_KVS: u8 = field(3);
 
-/// An encoded message, as a sequence of parts in wire order.
+/// An encoded message, as a sequence of sections in wire order.
 #[derive(Default)]
-pub(crate) struct Parts {
-    parts: VecDeque<Part>,
+pub(crate) struct LazyMessage {
+    sections: VecDeque<Section>,
     len_bytes: u64,
     /// How much of `len_bytes` is buffered in memory.
     kept_bytes: usize,
 }
 
-enum Part {
+enum Section {
     Bytes(Bytes),
     /// A range's rows, to be encoded with this field key, and what they are charged to.
     Rows(u8, LargeRange, Option<Rc<Meter>>),
@@ -61,11 +61,11 @@ pub(crate) fn read_meter() -> Rc<Meter> {
     Rc::new(Meter::new(bytes_max / BYTES_PER_KEY))
 }
 
-impl Parts {
-    pub(crate) fn of(bytes: Bytes) -> Parts {
+impl LazyMessage {
+    pub(crate) fn of(bytes: Bytes) -> LazyMessage {
         let len_bytes = bytes.len() as u64;
         let kept_bytes = bytes.len();
-        Parts { parts: [Part::Bytes(bytes)].into(), len_bytes, kept_bytes }
+        LazyMessage { sections: [Section::Bytes(bytes)].into(), len_bytes, kept_bytes }
     }
 
     pub(crate) async fn range(
@@ -74,12 +74,12 @@ impl Parts {
         range: LargeRange,
         meter: Option<&Rc<Meter>>,
         held: &mut Reservation,
-    ) -> Result<Parts, Status> {
-        let mut rows = Parts::default();
+    ) -> Result<LazyMessage, Status> {
+        let mut rows = LazyMessage::default();
         let RangeSummary { count, more, .. } =
             rows.add_rows(queue, KVS, range, meter, held).await?;
         let head = RangeReply { kvs: BytesMut::new(), more, count };
-        let mut response = Parts::of(range_response(header, head));
+        let mut response = LazyMessage::of(range_response(header, head));
         response.append(rows);
         Ok(response)
     }
@@ -102,46 +102,46 @@ impl Parts {
         let measured = rows.measure(true).await?;
         *held = rows.into_held();
         self.len_bytes += measured.rows_bytes;
-        self.parts.push_back(Part::Rows(key, range, meter.cloned()));
+        self.sections.push_back(Section::Rows(key, range, meter.cloned()));
         Ok(measured)
     }
 
     /// Appends an operation's response to a `TxnResponse`. `variant` is its field key in
     /// `ResponseOp`.
-    pub(crate) fn add_operation(&mut self, variant: u8, response: Parts) {
+    pub(crate) fn add_operation(&mut self, variant: u8, response: LazyMessage) {
         self.append(response.embed(variant).embed(RESPONSES));
     }
 
     /// Wraps this message in a field with `key`.
-    fn embed(self, key: u8) -> Parts {
+    fn embed(self, key: u8) -> LazyMessage {
         let mut prefix = BytesMut::new();
         prefix.put_u8(key);
         encode_varint(self.len_bytes, &mut prefix);
-        let mut field = Parts::of(prefix.freeze());
+        let mut field = LazyMessage::of(prefix.freeze());
         field.append(self);
         field
     }
 
-    fn append(&mut self, mut other: Parts) {
-        self.parts.append(&mut other.parts);
+    fn append(&mut self, mut other: LazyMessage) {
+        self.sections.append(&mut other.sections);
         self.len_bytes += other.len_bytes;
         self.kept_bytes += other.kept_bytes;
     }
 
-    /// Turns the parts into a response. Fails with [`Status::RESPONSE_TOO_LARGE`] if it exceeds
+    /// Turns the sections into a response. Fails with [`Status::RESPONSE_TOO_LARGE`] if it exceeds
     /// gRPC's limit.
     pub(crate) async fn respond(
         self,
         queue: &Rc<RequestQueue>,
         held: Reservation,
     ) -> Result<Response, Status> {
-        let Parts { parts, len_bytes, kept_bytes } = self;
+        let LazyMessage { sections, len_bytes, kept_bytes } = self;
         if len_bytes > MESSAGE_BYTES_MAX as u64 {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
         let mut reader = PartReader {
             queue: Rc::clone(queue),
-            parts,
+            sections,
             rows: None,
             held,
             kept: Reservation::default(),
@@ -149,12 +149,12 @@ impl Parts {
         };
         if len_bytes > KEPT_BYTES_MAX as u64 {
             let window = Window::default();
-            let is_sorted = |part: &Part| match part {
-                Part::Rows(_, range, _) => needs_sorting(&range.request),
-                Part::Bytes(_) => false,
+            let is_sorted = |section: &Section| match section {
+                Section::Rows(_, range, _) => needs_sorting(&range.request),
+                Section::Bytes(_) => false,
             };
             let account = reader.held.account().clone();
-            if kept_bytes <= account.chunk_bytes_max() && !reader.parts.iter().any(is_sorted) {
+            if kept_bytes <= account.chunk_bytes_max() && !reader.sections.iter().any(is_sorted) {
                 reader.held = reader.held.start_sending(0);
                 reader.kept = account.reserve(0).await;
                 reader.kept.start_sending_chunk(kept_bytes);
@@ -184,11 +184,11 @@ impl Parts {
 
 struct PartReader {
     queue: Rc<RequestQueue>,
-    parts: VecDeque<Part>,
+    sections: VecDeque<Section>,
     /// The rows being sent. `held` is moved into them until they are done.
     rows: Option<Rows>,
     held: Reservation,
-    /// The memory of the parts that are bytes, unless `held` includes that.
+    /// The memory of the sections that are bytes, unless `held` includes that.
     kept: Reservation,
     /// See [`Rows::read_on_demand`].
     window: Option<Window>,
@@ -203,12 +203,12 @@ impl PartReader {
                 }
                 self.held = self.rows.take().expect("just seen").into_held();
             }
-            match self.parts.pop_front() {
-                Some(Part::Bytes(bytes)) => {
+            match self.sections.pop_front() {
+                Some(Section::Bytes(bytes)) => {
                     self.held.received(bytes.len());
                     return Ok(Some(bytes));
                 }
-                Some(Part::Rows(key, range, meter)) => {
+                Some(Section::Rows(key, range, meter)) => {
                     let held = std::mem::take(&mut self.held);
                     let mut rows = Rows::new(&self.queue, range, held).metered(meter);
                     rows.field_key = key;

@@ -21,7 +21,7 @@ use pb::request_op::Request as Op;
 use prost::Message;
 
 use crate::ranges::large::{Response, Rows, range_response};
-use crate::ranges::lazy_response::{Parts, RESPONSE_RANGE, read_meter};
+use crate::ranges::lazy_response::{LazyMessage, RESPONSE_RANGE, read_meter};
 use crate::shares::memory::Reservation;
 use crate::status::Status;
 use crate::{Api, encode};
@@ -88,7 +88,7 @@ impl Api {
         at: &PinnedRevision,
         txn: &pb::TxnRequest,
         held: &mut Reservation,
-    ) -> Result<Option<Parts>, Status> {
+    ) -> Result<Option<LazyMessage>, Status> {
         let mut verdicts = Verdicts::default();
         for compare in &txn.compare {
             let Some(verdict) = self.compare_at(at, compare, held).await? else { return Ok(None) };
@@ -101,7 +101,7 @@ impl Api {
         let succeeded = plan.succeeded();
         let header = Some(self.queue.header(at.revision.0));
         let mut parts =
-            Parts::of(encode(&pb::TxnResponse { header, succeeded, responses: Vec::new() }));
+            LazyMessage::of(encode(&pb::TxnResponse { header, succeeded, responses: Vec::new() }));
         for range in plan.operations(txn).into_iter().filter_map(as_range) {
             if range.revision > at.revision.0 {
                 return Err(Error::from(TxnError::FutureRevision).into());
@@ -116,7 +116,7 @@ impl Api {
             let header = Some(pb::ResponseHeader { revision: at.revision.0, ..Default::default() });
             let response = match body {
                 RangeResult::Whole(body) if parts.can_keep(body.kvs.len()) => {
-                    Parts::of(range_response(header, body))
+                    LazyMessage::of(range_response(header, body))
                 }
                 RangeResult::Whole(RangeReply { count, .. }) => {
                     let rows = LargeRange {
@@ -125,10 +125,10 @@ impl Api {
                         count: Some(count),
                         row_bytes: None,
                     };
-                    Parts::range(&self.queue, header, rows, Some(&at.meter), held).await?
+                    LazyMessage::range(&self.queue, header, rows, Some(&at.meter), held).await?
                 }
                 RangeResult::Large(rows) => {
-                    Parts::range(&self.queue, header, rows, Some(&at.meter), held).await?
+                    LazyMessage::range(&self.queue, header, rows, Some(&at.meter), held).await?
                 }
             };
             parts.add_operation(RESPONSE_RANGE, response);

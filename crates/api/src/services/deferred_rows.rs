@@ -36,7 +36,7 @@ use pb::response_op::Response as OpResponse;
 use crate::auth::authorize::Credential;
 use crate::ranges::large::{KVS, Response};
 use crate::ranges::lazy_response::{
-    PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN, read_meter,
+    LazyMessage, PREV_KVS, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN, read_meter,
 };
 use crate::shares::memory::Reservation;
 use crate::status::{Code, PIN_REVOKED, Status};
@@ -73,8 +73,8 @@ impl Api {
         let has_written = response.deleted > 0;
         let respond = async {
             let mut builder = ResponseBuilder::new(self, revision, has_written, held)?;
-            let parts = builder.with_previous(encode(&response), PREV_KVS, &keys).await?;
-            parts.respond(&self.queue, builder.held).await
+            let message = builder.with_previous(encode(&response), PREV_KVS, &keys).await?;
+            message.respond(&self.queue, builder.held).await
         };
         respond.await.map_err(|status| after_write(status, revision, has_written))
     }
@@ -100,8 +100,8 @@ impl Api {
         let respond = async {
             let mut builder = ResponseBuilder::new(self, revision, has_written, held)?;
             builder.written = WriteSet::for_txn(&txn);
-            let parts = builder.txn(&txn, &sent, response).await?;
-            parts.respond(&self.queue, builder.held).await
+            let message = builder.txn(&txn, &sent, response).await?;
+            message.respond(&self.queue, builder.held).await
         };
         respond.await.map_err(|status| after_write(status, revision, has_written))
     }
@@ -240,9 +240,9 @@ impl ResponseBuilder<'_> {
         original: &pb::TxnRequest,
         sent: &pb::TxnRequest,
         mut response: pb::TxnResponse,
-    ) -> Result<Parts, Status> {
+    ) -> Result<LazyMessage, Status> {
         let responses = std::mem::take(&mut response.responses);
-        let mut parts = Parts::of(encode(&response));
+        let mut message = LazyMessage::of(encode(&response));
         let operations = if response.succeeded {
             original.success.iter().zip(&sent.success)
         } else {
@@ -255,9 +255,9 @@ impl ResponseBuilder<'_> {
                 unreachable!("an empty operation is rejected")
             };
             let (variant, response) = Box::pin(self.operation(original, sent, response)).await?;
-            parts.add_operation(variant, response);
+            message.add_operation(variant, response);
         }
-        Ok(parts)
+        Ok(message)
     }
 
     /// Like [`ResponseBuilder::txn`], for one operation. Also returns its field key in
@@ -267,38 +267,38 @@ impl ResponseBuilder<'_> {
         original: &Op,
         sent: &Op,
         response: OpResponse,
-    ) -> Result<(u8, Parts), Status> {
+    ) -> Result<(u8, LazyMessage), Status> {
         let (variant, rows_key, head) = match (original, sent, response) {
             (Op::RequestTxn(original), Op::RequestTxn(sent), OpResponse::ResponseTxn(response)) => {
                 return Ok((RESPONSE_TXN, self.txn(original, sent, response).await?));
             }
             (Op::RequestRange(range), _, OpResponse::ResponseRange(response)) => {
-                let parts = if original == sent {
-                    Parts::of(encode(&response))
+                let message = if original == sent {
+                    LazyMessage::of(encode(&response))
                 } else {
                     self.range(range, &response).await?
                 };
-                return Ok((RESPONSE_RANGE, parts));
+                return Ok((RESPONSE_RANGE, message));
             }
             (.., OpResponse::ResponsePut(put)) => (RESPONSE_PUT, KVS, encode(&put)),
             (.., OpResponse::ResponseDeleteRange(it)) => (RESPONSE_DELETE, PREV_KVS, encode(&it)),
             _ => unreachable!("response type does not match the operation"),
         };
         let keys = keys_of(original);
-        let parts = if original == sent {
-            Parts::of(head)
+        let message = if original == sent {
+            LazyMessage::of(head)
         } else {
             self.with_previous(head, rows_key, &keys).await?
         };
         add_write(&mut self.written, original);
-        Ok((variant, parts))
+        Ok((variant, message))
     }
 
     async fn range(
         &mut self,
         request: &pb::RangeRequest,
         counted: &pb::RangeResponse,
-    ) -> Result<Parts, Status> {
+    ) -> Result<LazyMessage, Status> {
         let keys = KeyRange::from_request(&request.key, &request.range_end);
         let pin = match request.revision {
             ..=0 if self.written.overlaps(&keys) => Arc::clone(&self.after),
@@ -311,7 +311,8 @@ impl ResponseBuilder<'_> {
             count: Some(counted.count),
             row_bytes: None,
         };
-        Parts::range(&self.api.queue, counted.header, rows, Some(&self.meter), &mut self.held).await
+        LazyMessage::range(&self.api.queue, counted.header, rows, Some(&self.meter), &mut self.held)
+            .await
     }
 
     /// Returns `head` followed by the previous versions of `keys`, encoded with field key
@@ -321,8 +322,8 @@ impl ResponseBuilder<'_> {
         head: Bytes,
         rows_key: u8,
         keys: &KeyRange,
-    ) -> Result<Parts, Status> {
-        let mut parts = Parts::of(head);
+    ) -> Result<LazyMessage, Status> {
+        let mut message = LazyMessage::of(head);
         for KeyRange { start, end } in self.written.outside(keys).collect::<Vec<_>>() {
             let request = Arc::new(pb::RangeRequest {
                 key: start.into(),
@@ -331,10 +332,10 @@ impl ResponseBuilder<'_> {
             });
             let rows =
                 LargeRange { request, pin: Arc::clone(&self.before), count: None, row_bytes: None };
-            parts
+            message
                 .add_rows(&self.api.queue, rows_key, rows, Some(&self.meter), &mut self.held)
                 .await?;
         }
-        Ok(parts)
+        Ok(message)
     }
 }

@@ -22,7 +22,7 @@ use crate::services::attempts;
 use crate::shares::Charge;
 use crate::shares::memory::{Account, Reservation};
 use crate::status::{Code, Status};
-use crate::stream::Part;
+use crate::stream::MessagePart;
 use crate::{Api, Caller, validate};
 
 /// TTL of the lease granted to a caller that supplies none.
@@ -330,7 +330,7 @@ impl Changes {
             let part = run.part();
             // The stream has one watcher, so a run has one response.
             let (mut response, _) = run.split_first();
-            if let Some(Part { message_bytes, offset, is_last }) = part {
+            if let Some(MessagePart { message_bytes, offset, is_last }) = part {
                 if message_bytes as usize > CHANGES_BYTES_MAX {
                     return Ok(None);
                 }

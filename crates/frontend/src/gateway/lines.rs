@@ -17,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 use cored_api::shares::Charge;
 use cored_api::shares::memory::Account;
 use cored_api::status::Status;
-use cored_api::stream::{Part, Requests};
+use cored_api::stream::{MessagePart, Requests};
 use futures_lite::future::or;
 use http::HeaderMap;
 
@@ -93,7 +93,7 @@ impl Lines {
     }
 
     /// Returns the text to send, if any.
-    fn part(&mut self, bytes: &Bytes, part: Part) -> Option<Bytes> {
+    fn part(&mut self, bytes: &Bytes, part: MessagePart) -> Option<Bytes> {
         if part.offset == 0 {
             let json = ChunkedJson::new(self.schema.output, self.schema.encoding);
             let mut text = Vec::with_capacity(self.held.amount());
@@ -141,7 +141,12 @@ impl StreamEncoder for Lines {
         (self.part(&bytes, part).map(Chunk::plain), usize::from(part.offset == 0))
     }
 
-    fn poll_memory(&mut self, part: Part, unsent: &UnsentChunks, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_memory(
+        &mut self,
+        part: MessagePart,
+        unsent: &UnsentChunks,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
         ready!(unsent.poll_none(cx));
         self.release();
         // base64 adds a third. A line that has many names or escapes grows later, if it can.

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use bytes::{Bytes, BytesMut};
 use cored_api::http::endpoints::Page;
 use cored_api::status::{Code, Status};
-use cored_api::stream::{MessageRun, Part, Responses};
+use cored_api::stream::{MessagePart, MessageRun, Responses};
 use cored_api::{Call, Caller, LargeResponse, Progress, Response};
 use cored_metrics::CoreMetrics;
 use cored_net::runtime;
@@ -51,7 +51,8 @@ async fn send_large_event(responses: &Responses) {
     let mut offset = 0;
     for bytes in message.chunks(20_000) {
         let is_last = offset + bytes.len() == message.len();
-        let part = Part { message_bytes: message.len() as u32, offset: offset as u32, is_last };
+        let part =
+            MessagePart { message_bytes: message.len() as u32, offset: offset as u32, is_last };
         responses.push_run(MessageRun::of_part(bytes.to_vec().into(), part));
         responses.drained().await;
         offset += bytes.len();

@@ -25,7 +25,7 @@ pub use event::{Encode, Event};
 pub use hub::{Action, Counts, Hub, HubConfig, Now, SuspendedStream};
 pub use outflow::Connection;
 pub use registry::{MovedWatchers, Registry};
-pub use run::{MessageRun, Part};
+pub use run::{MessagePart, MessageRun};
 
 use cored_proto::etcdserverpb as pb;
 
@@ -73,7 +73,7 @@ pub struct MatchedEvent {
 }
 
 /// An input from a client's watch stream. The transport must pass on no requests while it has sent
-/// only some [parts](Part) of a revision, and none while it has many responses to send.
+/// only some [parts](MessagePart) of a revision, and none while it has many responses to send.
 #[derive(PartialEq, Debug)]
 pub enum WatchInput {
     Open(Connection),

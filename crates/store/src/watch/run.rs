@@ -11,7 +11,7 @@ const WATCH_ID_TAG: u8 = 2 << 3;
 
 /// Says that a run is only a part of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Part {
+pub struct MessagePart {
     /// The length of the whole message.
     pub message_bytes: u32,
     /// Where in the message the part starts. It can start and end at any byte.
@@ -33,7 +33,7 @@ pub struct MessageRun {
     more_ids: VecDeque<i64>,
     /// The total length of the messages.
     len_bytes: usize,
-    part: Option<Part>,
+    part: Option<MessagePart>,
 }
 
 impl From<Bytes> for MessageRun {
@@ -57,13 +57,13 @@ impl MessageRun {
         MessageRun { len_bytes, body, id, more_ids: VecDeque::new(), part: None }
     }
 
-    pub fn of_part(bytes: Bytes, part: Part) -> MessageRun {
+    pub fn of_part(bytes: Bytes, part: MessagePart) -> MessageRun {
         MessageRun { part: Some(part), ..bytes.into() }
     }
 
     /// `None` if the run consists of whole messages.
     #[inline]
-    pub fn part(&self) -> Option<Part> {
+    pub fn part(&self) -> Option<MessagePart> {
         self.part
     }
 

@@ -11,7 +11,7 @@
 use bytes::BytesMut;
 
 use super::response::EncodedHeader;
-use super::{Encode, Event, Part, StreamError};
+use super::{Encode, Event, MessagePart, StreamError};
 
 /// A revision on its way to one watcher. The stream's other watchers wait meanwhile.
 #[derive(Debug)]
@@ -93,7 +93,7 @@ impl Transfer {
         events: &[Event],
         rest: Option<u32>,
         room: usize,
-    ) -> Result<(BytesMut, Part), StreamError> {
+    ) -> Result<(BytesMut, MessagePart), StreamError> {
         let message = &mut self.message;
         let is_fragment = message.end_sub.is_some();
         let message_bytes = self.header.len(self.watch_id, is_fragment, message.events_bytes);
@@ -139,6 +139,9 @@ impl Transfer {
             self.message = Message { first_sub, ..Message::default() };
         }
         let is_last = is_complete && !is_fragment;
-        Ok((out, Part { message_bytes: message_bytes as u32, offset: offset as u32, is_last }))
+        Ok((
+            out,
+            MessagePart { message_bytes: message_bytes as u32, offset: offset as u32, is_last },
+        ))
     }
 }

@@ -27,7 +27,7 @@ use crate::services::{attempts, ttl};
 use crate::shares::Charge;
 use crate::shares::memory::Reservation;
 use crate::status::Status;
-use crate::stream::{MessageRun, Part, Responses};
+use crate::stream::{MessagePart, MessageRun, Responses};
 use crate::{Api, Caller, decode, validate};
 
 /// The memory of a decoded operation of a transaction, without its key and value.
@@ -376,7 +376,7 @@ impl Api {
             if offset == 0 && is_last {
                 responses.push(bytes);
             } else {
-                let part = Part { message_bytes: end + rest_bytes as u32, offset, is_last };
+                let part = MessagePart { message_bytes: end + rest_bytes as u32, offset, is_last };
                 responses.push_run(MessageRun::of_part(bytes, part));
             }
             offset = if is_last { 0 } else { end };
