@@ -1,4 +1,15 @@
 //! Decides when a removed member exits (R14).
+//!
+//! One notice of the removal is not enough. Suppose that `d` is removed from the voters `a`, `b`,
+//! `c` and `d`, and exits as soon as one of them tells it:
+//!
+//! ```text
+//! a (leader)   commits the removal, tells d, and is lost before b and c learn of the commit
+//! d            exits
+//! b and c      believe that they are two of four voters, and can never elect a leader
+//! ```
+//!
+//! Instead, `d` keeps running, and sends `b` and `c` the new membership.
 
 use cored_store::probe::probe;
 use cored_store::redo::Configuration;
