@@ -1,5 +1,11 @@
 //! Recovers a member's state from its checkpoint and logs. The member starts at the checkpoint's
 //! position, and then applies its entries as a follower does (R15).
+//!
+//! A checkpoint records the highest term of its member's lanes, and every lane starts in at least
+//! that term (R16). The term of the lane's cut would not be enough. Suppose that the cut is an entry
+//! of term 5, which only the leader of term 7 has committed. A deposed leader of term 6 can have
+//! another entry at that index. A member that has copied the checkpoint must reject that leader,
+//! instead of acknowledging its entry or exiting as corrupt.
 
 use cored_store::probe::probe_if;
 use cored_store::redo::{Configuration, Control, DecodeError, Reader, Record, RecordRef};

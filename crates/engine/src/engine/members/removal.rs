@@ -10,6 +10,10 @@
 //! ```
 //!
 //! Instead, `d` keeps running, and sends `b` and `c` the new membership.
+//!
+//! A member that was down during its removal may know only peers that are gone too. If the leader
+//! invites an applicant at that member's URLs (R18) and finds the former member there, it tells it
+//! of the removal. The former member then dials the other voters for their notices.
 
 use cored_store::probe::probe;
 use cored_store::redo::Configuration;
