@@ -1,6 +1,6 @@
 //! gRPC calls over connections that the clients of one thread share.
 //!
-//! Sockets and TLS come from [`cored_client`]. Its `Client` is not used, because it retries
+//! Sockets and TLS come from [`cored_client`]. Its `Client` sends no load, because it retries
 //! calls and fails over to other endpoints, which would hide errors from the measurement. It also
 //! sends no deadlines.
 
@@ -27,6 +27,7 @@ use crate::headers::HeaderEncoder;
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
 /// The gRPC status code for an invalid or expired token.
 const UNAUTHENTICATED: u32 = 16;
+const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// The servers, and how all connections reach them.
@@ -39,6 +40,8 @@ pub struct Target {
     pub sources: Vec<IpAddr>,
     /// With credentials, a connection authenticates each time it connects.
     pub credentials: Option<Credentials>,
+    /// An existing token, instead of credentials.
+    pub token: Option<String>,
     /// The deadline of unary calls. Only the server enforces it.
     pub call_timeout: Option<Duration>,
 }
@@ -138,10 +141,17 @@ impl Session {
         tokio::task::spawn_local(driver);
         let headers = HeaderEncoder::new(&endpoint.address, &PATHS, target.call_timeout).into();
         let mut session = Session { client, headers };
+        let mut token = target.token.clone();
         if let Some(Credentials { name, password }) = target.credentials.clone() {
             let request = frame(&AuthenticateRequest { name, password });
             let mut call = session.start(Rpc::Authenticate, request, true).await?;
-            let token = AuthenticateResponse::decode(call.only().await?)?.token;
+            match call.only().await {
+                // Like `coredctl`, accept a cluster that needs no credentials.
+                Err(Error::Status { message, .. }) if message == AUTH_NOT_ENABLED => {}
+                reply => token = Some(AuthenticateResponse::decode(reply?)?.token),
+            }
+        }
+        if let Some(token) = token {
             session.headers.get_mut().add("token", &token);
         }
         Ok(session)

@@ -38,7 +38,6 @@ pub mod verify;
 
 pub mod cheap;
 pub mod client;
-pub mod endpoint;
 pub mod headers;
 pub mod wire;
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cored_client::Client;
 use cored_loadgen::args::Args;
 use cored_loadgen::baseline::Baseline;
 use cored_loadgen::client::CallError;
@@ -76,7 +77,8 @@ impl Output<'_> {
 }
 
 fn measure(args: &Args) -> Result<u8, Error> {
-    let job = args.job().map_err(Error::Usage)?;
+    let client = args.client().map_err(Error::Usage)?;
+    let job = args.job(&client).map_err(Error::Usage)?;
     // Open the files first, so that a bad path is reported before a long run. Read the baseline
     // before creating the outputs, since it may be one of them.
     let baseline = match &args.baseline {
@@ -91,7 +93,7 @@ fn measure(args: &Args) -> Result<u8, Error> {
     };
     let mut screen = Screen::new(args.quiet);
     let (job, measured, sweep) = if args.sweep {
-        let (job, measured, sweep) = find_highest_rate(args, &mut screen)?;
+        let (job, measured, sweep) = find_highest_rate(args, &client, &mut screen)?;
         (job, measured, Some(sweep))
     } else {
         let measured = run(&job, &mut |progress| {
@@ -138,12 +140,13 @@ fn measure(args: &Args) -> Result<u8, Error> {
 /// Runs a sweep. Also returns the last run, which is at the rate that was found.
 fn find_highest_rate(
     args: &Args,
+    client: &Client,
     screen: &mut Screen,
 ) -> Result<(Job, Measurements, Sweep), Error> {
     let mut sweep = Sweep::new(args.slo, args.rate);
     let mut last = None;
     while let Some(rate_per_s) = sweep.next_rate() {
-        let job = args.step(rate_per_s).job().map_err(Error::Usage)?;
+        let job = args.step(rate_per_s).job(client).map_err(Error::Usage)?;
         let measured = run(&job, &mut |progress| {
             screen.show(progress);
             Ok(())

@@ -11,6 +11,7 @@
 //! - `connection`: gRPC over a single connection
 //! - `endpoint`: addresses and sockets
 //! - `fields`: reads a large message one field at a time
+//! - `flags`: the flags and `ETCDCTL_…` variables that name a cluster and a user
 //! - `page`: reads the response to an HTTP/1 request
 //! - `probe`: finds out whether a member serves, and why not
 //! - `revisions`: streams a cluster's changes, one revision at a time
@@ -24,6 +25,7 @@ mod connection;
 pub mod discovery;
 mod endpoint;
 mod fields;
+pub mod flags;
 mod page;
 mod pin;
 mod probe;
@@ -315,7 +317,8 @@ impl Client {
         }
     }
 
-    fn endpoint(&self, endpoint: &str) -> Result<Endpoint, Error> {
+    /// Parses one of the endpoints, and reads the certificates if it uses TLS.
+    pub fn endpoint(&self, endpoint: &str) -> Result<Endpoint, Error> {
         let settings = &self.settings;
         let is_secure =
             requires_tls(endpoint) || settings.tls_by_default && !endpoint.starts_with("http://");

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use cored_engine::checkpoint_format::ManifestError;
 
+use super::client::flags::FlagError;
 use super::client::{self, Error};
 use super::{bbolt, etcd, native};
 
@@ -60,6 +61,15 @@ pub enum Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         Failure::call(Code::Error, &error)
+    }
+}
+
+impl From<FlagError> for Failure {
+    fn from(error: FlagError) -> Failure {
+        match error {
+            FlagError::Invalid(text) => Failure::bad_args(text),
+            FlagError::Lookup(text) => Failure::new(Code::Error, text),
+        }
     }
 }
 

@@ -14,9 +14,10 @@ use cored_proto::etcdserverpb::{
 use cored_proto::mvccpb::Event;
 use cored_proto::mvccpb::event::EventType;
 
+use crate::client::flags::{TlsFlags, credentials};
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
-use crate::flags::{Context, TlsFlags, credentials};
+use crate::flags::Context;
 use crate::paging::Pages;
 use crate::print::Outcome;
 use crate::watch::Feed;
@@ -83,7 +84,7 @@ impl MakeMirror {
             server_name: None,
         };
         let endpoints = vec![endpoint.clone()];
-        let prompt = "Destination Password: ";
+        let prompt = || crate::terminal::prompt_secret("Destination Password: ");
         let destination = Client::new(Settings {
             tls: secure.files(&endpoints)?,
             tls_by_default: secure.is_requested(),

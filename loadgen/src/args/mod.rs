@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use cored_client::Credentials;
+use cored_client::Client;
+use cored_client::flags::{ConnectionFlags, FlagError};
+use cored_proto::sizes::MESSAGE_BYTES_MAX;
 
 use crate::cheap::REQUEST_BYTES_MAX;
 use crate::client::Target;
-use crate::endpoint::Certificates;
 use crate::keyspace::{KeyDistribution, KeyNames, KeyPicker};
 use crate::kubernetes::{ClusterPlan, RATE_PER_OBJECT};
 use crate::run::Job;
@@ -36,10 +37,6 @@ pub struct Args {
     #[arg(value_enum, value_name = "LOAD")]
     pub workload: WorkloadName,
 
-    /// Servers, as host:port; connections are assigned round-robin
-    #[arg(long, value_delimiter = ',', default_value = "http://127.0.0.1:2379")]
-    pub endpoints: Vec<String>,
-
     /// Local addresses to connect from, such as 127.0.0.1,127.0.0.2; a server may treat each as a
     /// separate client
     #[arg(long, value_delimiter = ',')]
@@ -49,24 +46,12 @@ pub struct Args {
     #[arg(long, value_parser = parse_duration, default_value = "30s")]
     pub call_timeout: Duration,
 
-    /// Certificates for endpoints with https://
-    #[command(flatten)]
-    pub certificates: Certificates,
-
-    /// User, as name:password or with --password
-    #[arg(long, env = "ETCDCTL_USER", hide_env_values = true)]
-    pub user: Option<String>,
-
-    /// Password for --user, which is then just the name
-    #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
-    pub password: Option<String>,
-
     /// Maximum number of requests in flight [default: 1; with --rate, enough for a latency of 100
     /// ms]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub clients: Option<u32>,
 
-    /// HTTP/2 connections that the clients share [default: 10, but at most one per client]
+    /// HTTP/2 connections that the clients share, spread over the endpoints [default: 10, but at most one per client]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=60_000))]
     pub conns: Option<u32>,
 
@@ -76,7 +61,7 @@ pub struct Args {
 
     /// For puts, ranges and deletes in a closed loop: send no deadlines and decode no responses,
     /// which leaves the CPUs to a server on this machine
-    #[arg(long, conflicts_with_all = ["rate", "sweep", "verify", "user"])]
+    #[arg(long, conflicts_with_all = ["rate", "sweep", "verify"])]
     pub cheap: bool,
 
     /// Open loop: requests per second, sent without waiting for earlier responses
@@ -218,6 +203,9 @@ pub struct Args {
     #[arg(long)]
     pub quiet: bool,
 
+    #[command(flatten, next_help_heading = "Connection (also as ETCDCTL_ENDPOINTS, …)")]
+    pub connection: ConnectionFlags,
+
     /// The command line with passwords redacted.
     #[arg(skip)]
     pub command: String,
@@ -251,8 +239,25 @@ impl Args {
         }
     }
 
-    /// Builds the job, or returns a user-facing message if the arguments conflict.
-    pub fn job(&self) -> Result<Job, String> {
+    /// A client of the cluster that the flags and the environment name, for the calls that are not
+    /// measured. The error is a message for the user.
+    pub fn client(&self) -> Result<Client, String> {
+        let no_password =
+            || Err(FlagError::Invalid("--user needs a password: name:password".into()));
+        let mut settings = self.connection.settings(no_password).map_err(|it| it.to_string())?;
+        let timeout = self.patience.max(Duration::from_secs(1));
+        settings.dial_timeout = timeout;
+        settings.command_timeout = timeout;
+        settings.keepalive = (timeout, timeout);
+        settings.fails_if_closed = true;
+        settings.send_bytes_max = MESSAGE_BYTES_MAX;
+        settings.receive_bytes_max = MESSAGE_BYTES_MAX;
+        Ok(Client::new(settings))
+    }
+
+    /// Builds the job for the cluster of `client`, or returns a user-facing message if the arguments
+    /// conflict.
+    pub fn job(&self, client: &Client) -> Result<Job, String> {
         self.check()?;
         let settings = Arc::new(self.settings()?);
         let is_fill = self.workload == WorkloadName::Fill;
@@ -274,15 +279,8 @@ impl Args {
             Some(cluster) => 3 * cluster.api_servers,
             None => self.conns.unwrap_or(10).min(clients),
         };
-        let has_deadline = !self.call_timeout.is_zero() && !self.cheap;
-        let target = Target {
-            endpoints: self.certificates.endpoints(&self.endpoints)?,
-            sources: self.sources.clone(),
-            credentials: self.credentials()?,
-            call_timeout: if has_deadline { Some(self.call_timeout) } else { None },
-        };
         let plan = Plan {
-            target: Arc::new(target),
+            target: Arc::new(self.target(client)?),
             conns,
             clients,
             threads: self.threads.min(conns),
@@ -424,13 +422,20 @@ impl Args {
         })
     }
 
-    fn credentials(&self) -> Result<Option<Credentials>, String> {
-        let Some(user) = &self.user else { return Ok(None) };
-        let (name, password) = match &self.password {
-            Some(password) => (user.as_str(), password.as_str()),
-            None => user.split_once(':').ok_or("--user needs a password: name:password")?,
-        };
-        Ok(Some(Credentials { name: name.to_owned(), password: password.to_owned() }))
+    fn target(&self, client: &Client) -> Result<Target, String> {
+        let settings = client.settings();
+        if self.cheap && (settings.credentials.is_some() || settings.token.is_some()) {
+            return Err("--cheap cannot authenticate: no --user or --auth-jwt-token".to_owned());
+        }
+        let endpoints = settings.endpoints.iter().map(|text| client.endpoint(text));
+        let has_deadline = !self.call_timeout.is_zero() && !self.cheap;
+        Ok(Target {
+            endpoints: endpoints.collect::<Result<_, _>>().map_err(|it| it.to_string())?,
+            sources: self.sources.clone(),
+            credentials: settings.credentials.clone(),
+            token: settings.token.clone(),
+            call_timeout: if has_deadline { Some(self.call_timeout) } else { None },
+        })
     }
 
     fn watch_plan(&self, plan: &Plan) -> WatchPlan {
@@ -477,7 +482,7 @@ fn shown(words: &[String]) -> String {
         let joined = word.split_once('=').filter(|(flag, _)| flag.starts_with("--"));
         let (flag, value) = joined.unwrap_or((before, word));
         let secret = match flag {
-            "--password" => value,
+            "--password" | "--auth-jwt-token" => value,
             "--user" => value.split_once(':').map_or("", |(_, password)| password),
             _ => "",
         };

@@ -10,7 +10,8 @@ fn read(line: &str) -> Result<Args, String> {
 }
 
 fn job(line: &str) -> Result<Job, String> {
-    read(line)?.job()
+    let args = read(line)?;
+    args.job(&args.client()?)
 }
 
 #[test]
@@ -88,6 +89,8 @@ fn invalid_arguments_are_rejected() {
         "range --verify",
         "fill --cheap",
         "put --cheap --rate 10",
+        "put --cheap --user u:secret",
+        "put --user u",
         "put --cheap --val-size 9000",
         "mix --mix range=100 --verify",
         "fill --rate 10",
@@ -137,6 +140,7 @@ fn the_command_line_is_kept_without_passwords() {
         shown("put --rate 5 --key-prefix a$b"),
         "cored-loadgen put --rate 5 --key-prefix 'a$b'"
     );
+    assert_eq!(shown("put --auth-jwt-token secret"), "cored-loadgen put --auth-jwt-token ***");
     assert_eq!(shown("put --user u:secret"), "cored-loadgen put --user u:***");
     assert_eq!(
         shown("put --user=u --password=secret --password secret"),

@@ -40,7 +40,7 @@ fn drive(faults: Faults, line: &str) -> Run {
     if !line.contains("--patience") {
         args.patience = TIMEOUT;
     }
-    let job = args.job().unwrap();
+    let job = args.job(&args.client().unwrap()).unwrap();
     let mut reports = 0;
     let measured = run(&job, &mut |_| {
         reports += 1;
@@ -206,7 +206,7 @@ fn the_cheap_mode_counts_rejected_calls_as_failed() {
 fn the_load_fails_to_start_without_a_server() {
     let address = Fake::start(Faults::default()).address.to_string();
     let args = Args::parse_from(["cored-loadgen", "--endpoints", &address, "put"]);
-    let result = run(&args.job().unwrap(), &mut |_| Ok(()));
+    let result = run(&args.job(&args.client().unwrap()).unwrap(), &mut |_| Ok(()));
     assert!(matches!(result, Err(RunError::Begin(CallError::Connect { .. }))), "{result:?}");
 }
 
@@ -255,7 +255,7 @@ fn a_sweep_tells_a_rate_below_a_servers_limit_from_one_above() {
     let words = ["cored-loadgen"].into_iter().chain(line.split(' ')).chain([&*endpoint]);
     let args = Args::parse_from(words);
     let holds = |rate_per_s| {
-        let job = args.step(rate_per_s).job().unwrap();
+        let job = args.step(rate_per_s).job(&args.client().unwrap()).unwrap();
         let measured = run(&job, &mut |_| Ok(())).unwrap();
         let report =
             Report { job: &job, measured: &measured, verdict: None, sweep: None, command: "" };
