@@ -23,8 +23,10 @@ LOADS = {
     "put": SATURATING, "range": SATURATING, "txn-cas": SATURATING, "delete": SATURATING, "lease-keepalive": SATURATING,
     "mix": f"{SATURATING} --mix put=30,range=50,lease-keepalive=20", "fill": f"{SATURATING} --keys 20000000 --val-size 32 --fill-txn 1",
     "watch": "--watchers 2000 --streams 60 --conns 60 --clients 16",
-    "k8s-nodes": f"{RATE} --conns 60", "k8s-cluster": f"{RATE} --keys 20000 --val-size 256 --watchers 20",
-    "config-watch": "--rate 2000 --conns 60", "locks": SATURATING,
+    "k8s-nodes": f"{RATE} --conns 60 --key-prefix /registry/leases/kube-node-lease/ --key-size 40",
+    "k8s-cluster": f"{RATE} --keys 20000 --val-size 256 --watchers 20",
+    "config-watch": "--rate 2000 --conns 60 --key-prefix config/ --key-size 16",
+    "locks": f"{SATURATING} --key-prefix locks/ --key-size 16",
     **{f"ycsb-{letter}": SATURATING for letter in "abcdef"},
 }  # fmt: skip
 # The balancer needs two seconds of load, and then moves some ranges.
@@ -47,7 +49,7 @@ def core_seconds(pid, cores):
 def check(load, options):
     """Returns whether some second after the first ones meets the rule."""
     member = Cluster(load, f"{options.directory}/cored", 1, cores=options.cores, min_shards=options.cores)
-    flags = f"{load} {LOADS[load]} --endpoints 127.0.0.1:{member.clients[0]} --quiet"
+    flags = f"{load} --keep --key-prefix= {LOADS[load]} --endpoints http://127.0.0.1:{member.clients[0]} --quiet"
     flags += "" if load == "fill" else " --warmup 0s --duration 1h"
     loadgen = Process([f"{options.directory}/cored-loadgen", *flags.split()], f"{load}-loadgen.log")
     try:

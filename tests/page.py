@@ -534,7 +534,7 @@ def take_pictures(cluster, browser, loadgen, pictures):
     os.makedirs(pictures, exist_ok=True)
     endpoints = ",".join(url.removeprefix("http://") for url in cluster.urls.values())
     load = f"mix --mix range=95,put=4,txn-cas=1 --rate 600 --clients 100 --duration 1h --endpoints {endpoints}"
-    load = subprocess.Popen([loadgen, *load.split(), "--key-prefix=carts/", "--key-size=16", "--val-size=64", "--quiet"])
+    load = subprocess.Popen([loadgen, *load.split(), "--keep", "--key-prefix=carts/", "--key-size=16", "--val-size=64", "--quiet"])
     count = browser.run("samples.length")
     try:
         until(lambda: browser.run("samples.length") > count + 30, "a minute of load")

@@ -78,7 +78,9 @@ impl Baseline {
             .map(|(name, now)| (name.as_str(), &self.result["load"][name], now));
         let run_settings =
             ["version", "machine"].map(|name| (name, &self.result[name], &now[name]));
-        load_settings
+        let server = ("server", &self.result["server"]["summary"], &now["server"]["summary"]);
+        std::iter::once(server)
+            .chain(load_settings)
             .chain(run_settings)
             .filter(|(_, before, now)| before != now)
             .map(|(name, before, now)| {

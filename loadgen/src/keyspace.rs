@@ -24,10 +24,14 @@ impl KeyNames {
         let needed = count.max(1).ilog10() as usize + 1;
         if digits < needed {
             return Err(format!(
-                "{count} keys need {needed} digits, but --key-size {len_bytes} leaves {digits} after the prefix"
+                "{count} keys need {needed} digits, but --key-size {len_bytes} leaves {digits} after the prefix {prefix:?}"
             ));
         }
         Ok(KeyNames { prefix: prefix.as_bytes().to_vec(), digits })
+    }
+
+    pub fn len_bytes(&self) -> usize {
+        self.prefix.len() + self.digits
     }
 
     /// The number of the key with this name, if it is one of these names.

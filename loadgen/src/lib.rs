@@ -1,6 +1,8 @@
 //! A load generator for any server with the etcd v3 API.
 //!
-//! **Invariant.** It uses only the public API, so results for cored and etcd are comparable.
+//! **Invariants.** It uses only the public API, so results for cored and etcd are comparable. The
+//! cluster may be in production, so it writes only under its prefix, deletes only keys that it has
+//! created, and compacts only if it is told to.
 //! **It must not know** about the server's internals.
 //!
 //! In a *closed loop*, each client sends its next request when the previous response arrives, which
@@ -18,7 +20,10 @@
 //! The modules are listed in reading order: arguments, run, clients, connections, results.
 
 pub mod args;
+pub mod cleanup;
+pub mod invocation;
 pub mod run;
+pub mod server;
 pub mod sweep;
 pub mod workload_name;
 

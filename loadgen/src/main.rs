@@ -1,41 +1,44 @@
-//! The `cored-loadgen` binary: parses the command line, runs the load, optionally verifies it, and
-//! prints the result.
+//! The `cored-loadgen` binary: parses the command line, runs the load, optionally verifies it,
+//! prints the result, and removes the load's keys.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cored_client::Client;
 use cored_loadgen::args::Args;
 use cored_loadgen::baseline::Baseline;
+use cored_loadgen::cleanup;
 use cored_loadgen::client::CallError;
 use cored_loadgen::hlog::Hlog;
 use cored_loadgen::page::page;
 use cored_loadgen::readback::{ReadBackPlan, read_back};
-use cored_loadgen::report::Report;
+use cored_loadgen::report::{EXIT_BROKEN, Report};
 use cored_loadgen::run::{Job, Measurements, RunError, run};
 use cored_loadgen::screen::Screen;
+use cored_loadgen::server::{EndpointError, Server};
 use cored_loadgen::sweep::Sweep;
 use cored_loadgen::verify::Verdict;
 use cored_loadgen::workload::Tag;
+use procfs::process::Process;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::flag;
 
 const EXIT_UNABLE: u8 = 1;
 /// Invalid command line. clap uses the same code.
 const EXIT_USAGE: u8 = 2;
+/// What a shell reports for Ctrl-C.
+const EXIT_STOPPED: u8 = 130;
 
 fn main() -> ExitCode {
     let words: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let args = Args::read(&words).unwrap_or_else(|error| error.exit());
-    match measure(&args) {
-        Ok(code) => ExitCode::from(code),
-        Err(error) => {
-            eprintln!("cored-loadgen: {error}");
-            ExitCode::from(if matches!(error, Error::Usage(_)) { EXIT_USAGE } else { EXIT_UNABLE })
-        }
-    }
+    ExitCode::from(measure_and_clean_up(&args).unwrap_or_else(|error| error.print()))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +51,33 @@ enum Error {
     ReadBack(#[from] CallError),
     #[error("{name}: {source}")]
     File { name: String, source: io::Error },
+    #[error(transparent)]
+    Server(#[from] EndpointError),
+    #[error("cannot read the keys under {prefix:?} (see --user and --key-prefix): {source}")]
+    Access { prefix: String, source: cored_client::Error },
+    #[error(
+        "keys may be left under {prefix:?}; remove them with `coredctl del --prefix`: {source}"
+    )]
+    KeysLeft { prefix: String, source: cored_client::Error },
+    #[error("leases are left until they expire: {0}")]
+    LeasesLeft(#[source] cored_client::Error),
+}
+
+impl Error {
+    /// Prints the error, and returns its exit code.
+    fn print(&self) -> u8 {
+        // `eprintln!` would panic once the terminal is gone, before the keys are removed.
+        drop(writeln!(io::stderr(), "cored-loadgen: {self}"));
+        match self {
+            Error::Usage(_) => EXIT_USAGE,
+            Error::Run(RunError::Stopped) => EXIT_STOPPED,
+            _ => EXIT_UNABLE,
+        }
+    }
+}
+
+fn machine_error(what: &'static str) -> impl FnOnce(io::Error) -> RunError {
+    move |source| RunError::Machine { what, source }
 }
 
 fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
@@ -76,9 +106,66 @@ impl Output<'_> {
     }
 }
 
-fn measure(args: &Args) -> Result<u8, Error> {
+/// Returns the exit code. Once the load has started, its keys and leases are removed however it ends.
+fn measure_and_clean_up(args: &Args) -> Result<u8, Error> {
     let client = args.client().map_err(Error::Usage)?;
     let job = args.job(&client).map_err(Error::Usage)?;
+    let server = block_on(inspect(args, &client))?;
+    stop_on_signals(&args.invocation.stop).map_err(machine_error("handle signals"))?;
+    let code = measure(args, &client, &server, job).unwrap_or_else(|error| error.print());
+    // The first client's connection was closed with its executor.
+    let client = Client::new(client.settings().clone()).pinned(client.pin());
+    match block_on(clean_up(args, &client)) {
+        Ok(()) => Ok(code),
+        Err(error) => {
+            let cleanup_code = error.print();
+            Ok(if code == EXIT_BROKEN { code } else { cleanup_code })
+        }
+    }
+}
+
+/// Runs `work` on an executor of its own, so that no idle connection stays open during the load.
+fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    cored_client::runtime().map_err(machine_error("start an executor"))?.block_on(work)
+}
+
+/// Identifies the server, and checks that the load's keys can be found again for their removal.
+async fn inspect(args: &Args, client: &Client) -> Result<Server, Error> {
+    let server = Server::identify(client).await?;
+    if let Some(prefix) = args.own_prefix() {
+        let access = cleanup::check_access(client, &prefix).await;
+        access.map_err(|source| Error::Access { prefix, source })?;
+    }
+    Ok(server)
+}
+
+/// Makes these signals set `stop`, so that the keys are still removed. A second signal does not exit
+/// immediately, because `timeout` and a closing terminal send theirs twice. SIGQUIT still does.
+fn stop_on_signals(stop: &Arc<AtomicBool>) -> io::Result<()> {
+    flag::register(SIGINT, Arc::clone(stop))?;
+    flag::register(SIGTERM, Arc::clone(stop))?;
+    // Under `nohup`, SIGHUP is ignored, and the load must continue.
+    let status = Process::myself().and_then(|it| it.status());
+    if status.is_ok_and(|status| status.sigign & (1 << (SIGHUP - 1)) == 0) {
+        flag::register(SIGHUP, Arc::clone(stop))?;
+    }
+    Ok(())
+}
+
+async fn clean_up(args: &Args, client: &Client) -> Result<(), Error> {
+    if args.keep {
+        return Ok(());
+    }
+    if let Some(prefix) = args.own_prefix() {
+        let deleted = cleanup::delete_keys(client, &prefix).await;
+        deleted.map_err(|source| Error::KeysLeft { prefix, source })?;
+    }
+    let leases = args.invocation.leases().clone();
+    cleanup::revoke_leases(client, &leases).await.map_err(Error::LeasesLeft)
+}
+
+/// Runs the load and writes its results. Returns the exit code.
+fn measure(args: &Args, client: &Client, server: &Server, job: Job) -> Result<u8, Error> {
     // Open the files first, so that a bad path is reported before a long run. Read the baseline
     // before creating the outputs, since it may be one of them.
     let baseline = match &args.baseline {
@@ -92,8 +179,9 @@ fn measure(args: &Args) -> Result<u8, Error> {
         None => None,
     };
     let mut screen = Screen::new(args.quiet);
+    screen.note(&format!("{server}; keys under {:?}", job.plan.prefix));
     let (job, measured, sweep) = if args.sweep {
-        let (job, measured, sweep) = find_highest_rate(args, &client, &mut screen)?;
+        let (job, measured, sweep) = find_highest_rate(args, client, server, &mut screen)?;
         (job, measured, Some(sweep))
     } else {
         let measured = run(&job, &mut |progress| {
@@ -111,6 +199,7 @@ fn measure(args: &Args) -> Result<u8, Error> {
     screen.clear();
     let verdict = if args.verify { Some(verify(args, &job, &measured)?) } else { None };
     let report = Report {
+        server,
         job: &job,
         measured: &measured,
         verdict: verdict.as_ref(),
@@ -141,6 +230,7 @@ fn measure(args: &Args) -> Result<u8, Error> {
 fn find_highest_rate(
     args: &Args,
     client: &Client,
+    server: &Server,
     screen: &mut Screen,
 ) -> Result<(Job, Measurements, Sweep), Error> {
     let mut sweep = Sweep::new(args.slo, args.rate);
@@ -151,8 +241,14 @@ fn find_highest_rate(
             screen.show(progress);
             Ok(())
         })?;
-        let report =
-            Report { job: &job, measured: &measured, verdict: None, sweep: None, command: "" };
+        let report = Report {
+            server,
+            job: &job,
+            measured: &measured,
+            verdict: None,
+            sweep: None,
+            command: "",
+        };
         let step = sweep.add(rate_per_s, &job, &measured, report.has_failures());
         screen.note(&step.to_string());
         last = Some((job, measured));
@@ -171,10 +267,5 @@ fn verify(args: &Args, job: &Job, measured: &Measurements) -> Result<Verdict, Er
             && settings.value_len_bytes >= cored_loadgen::tag::TAG_BYTES,
         timeout: args.patience.max(Duration::from_secs(1)),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|source| RunError::Machine { what: "start an executor", source })?;
-    let local = tokio::task::LocalSet::new();
-    Ok(local.block_on(&runtime, read_back(plan, &measured.outcome.acknowledged))?)
+    block_on(async { Ok(read_back(plan, &measured.outcome.acknowledged).await?) })
 }

@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sys::time::TimeSpec;
@@ -38,6 +38,8 @@ pub enum Pace {
         timeline: Timeline,
         /// The remaining request budget, shared by all threads and counted from `window_start`.
         left: Option<Arc<AtomicI64>>,
+        /// Stops the load early.
+        stop: Arc<AtomicBool>,
     },
     /// Clients follow a schedule.
     Open(Rc<Pacer>),
@@ -47,9 +49,9 @@ impl Pace {
     /// Waits until a request may be sent. Returns its due time, or `None` once the load is over.
     pub async fn next(&self) -> Option<Instant> {
         match self {
-            Pace::Closed { timeline, left } => {
+            Pace::Closed { timeline, left, stop } => {
                 let now = Instant::now();
-                let over = now >= timeline.window_end;
+                let over = now >= timeline.window_end || stop.load(Ordering::Relaxed);
                 if over || (now >= timeline.window_start && !take_one(left.as_deref())) {
                     return None;
                 }
@@ -72,6 +74,7 @@ fn take_one(left: Option<&AtomicI64>) -> bool {
 pub struct Pacer {
     timeline: Timeline,
     left: Option<Arc<AtomicI64>>,
+    stop: Arc<AtomicBool>,
     schedule: RefCell<Schedule>,
     idle: Notify,
 }
@@ -81,9 +84,20 @@ pub struct Pacer {
 const BACKLOG_PAUSE: Duration = Duration::from_micros(500);
 
 impl Pacer {
-    /// A pacer that follows `schedule` from `load_start`.
-    pub fn new(timeline: Timeline, left: Option<Arc<AtomicI64>>, schedule: Schedule) -> Rc<Pacer> {
-        Rc::new(Pacer { timeline, left, schedule: RefCell::new(schedule), idle: Notify::new() })
+    /// A pacer that follows `schedule` from `load_start`, and stops early once `stop` is set.
+    pub fn new(
+        timeline: Timeline,
+        left: Option<Arc<AtomicI64>>,
+        stop: Arc<AtomicBool>,
+        schedule: Schedule,
+    ) -> Rc<Pacer> {
+        Rc::new(Pacer {
+            timeline,
+            left,
+            stop,
+            schedule: RefCell::new(schedule),
+            idle: Notify::new(),
+        })
     }
 
     fn next_due(&self) -> Instant {
@@ -92,6 +106,7 @@ impl Pacer {
 
     fn is_over(&self) -> bool {
         Instant::now() >= self.timeline.window_end
+            || self.stop.load(Ordering::Relaxed)
             || self.left.as_ref().is_some_and(|left| left.load(Ordering::Relaxed) <= 0)
     }
 
@@ -143,7 +158,7 @@ impl Pacer {
     /// Calls `note` with the age, at the end of the load, of each request that was due in the
     /// window but never sent.
     pub fn drain_unsent(&self, mut note: impl FnMut(Duration)) {
-        if self.left.is_some() {
+        if self.left.is_some() || self.stop.load(Ordering::Relaxed) {
             return;
         }
         let end_ns = (self.timeline.window_end - self.timeline.load_start).as_nanos() as u64;
@@ -213,7 +228,8 @@ mod tests {
         let began = Stopwatch::start();
         let timeline = timeline(Duration::from_secs(3600));
         let schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::stream(0, 0));
-        let pacer = Pacer::new(timeline, Some(Arc::new(AtomicI64::new(100))), schedule);
+        let pacer =
+            Pacer::new(timeline, Some(Arc::new(AtomicI64::new(100))), Arc::default(), schedule);
         let client = async {
             for offset in (0..100).map(Duration::from_millis) {
                 assert_eq!(pacer.next().await, Some(timeline.load_start + offset));
@@ -227,7 +243,7 @@ mod tests {
     fn a_busy_client_gets_the_backlog_with_its_due_times_and_the_rest_is_reported() {
         let timeline = timeline(Duration::from_millis(100));
         let schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::stream(0, 0));
-        let pacer = Pacer::new(timeline, None, schedule);
+        let pacer = Pacer::new(timeline, None, Arc::default(), schedule);
         let taken = run(
             async {
                 let mut taken = Vec::new();
@@ -253,9 +269,9 @@ mod tests {
     fn a_request_limit_stops_both_open_and_closed_loops() {
         let forever = timeline(Duration::from_secs(3600));
         let left = || Some(Arc::new(AtomicI64::new(3)));
-        let closed = Pace::Closed { timeline: forever, left: left() };
+        let closed = Pace::Closed { timeline: forever, left: left(), stop: Arc::default() };
         let schedule = Schedule::new(Arrivals::Even, 10_000.0, 0, 1, Random::stream(0, 0));
-        let pacer = Pacer::new(forever, left(), schedule);
+        let pacer = Pacer::new(forever, left(), Arc::default(), schedule);
         let open = Pace::Open(Rc::clone(&pacer));
         for pace in [closed, open] {
             let count = run(

@@ -10,14 +10,19 @@ use crate::numbers::{grouped, milliseconds, per_second};
 use crate::record::KindRecord;
 use crate::run::{Job, Measurements};
 use crate::schedule::Arrivals;
+use crate::server::Server;
 use crate::sweep::Sweep;
 use crate::usage::machine;
 use crate::verify::Verdict;
 use crate::worker::Pacing;
 
+/// The exit code if a guarantee was violated.
+pub const EXIT_BROKEN: u8 = 4;
+
 /// The results of a run, ready to be printed.
 #[derive(Debug)]
 pub struct Report<'a> {
+    pub server: &'a Server,
     pub job: &'a Job,
     pub measured: &'a Measurements,
     /// The result of reading back, if requested.
@@ -36,7 +41,7 @@ impl Report<'_> {
             None => !self.has_failures() && !self.is_behind(),
         };
         if self.is_broken() {
-            4
+            EXIT_BROKEN
         } else if is_good {
             0
         } else {
@@ -93,7 +98,7 @@ impl Report<'_> {
     fn heading(&self) -> String {
         let plan = &self.job.plan;
         let settings = &plan.settings;
-        let mut out = format!("{}: ", self.job.names().join(" + "));
+        let mut out = format!("server: {}\n{}: ", self.server, self.job.names().join(" + "));
         let _ = match plan.pacing {
             Pacing::Closed => write!(out, "closed loop"),
             Pacing::Open { rate_per_s, arrivals } => {
@@ -104,16 +109,21 @@ impl Report<'_> {
                 write!(out, "open loop, {} a second, {spacing}", grouped(rate_per_s))
             }
         };
+        let key_size = match self.key_bytes() {
+            Some(bytes) => format!(" of {bytes} bytes"),
+            None => String::new(),
+        };
         let _ = write!(
             out,
             ", {} clients on {} connections, {} threads; {:.1} s after {:.1} s of warm-up\n\
-             {} keys, values of {} bytes",
+             {} keys{key_size} under {:?}, values of {} bytes",
             plan.clients,
             plan.conns,
             plan.threads,
             self.measured.window.as_secs_f64(),
             plan.warmup.as_secs_f64(),
             grouped(settings.picker.count() as f64),
+            plan.prefix,
             settings.value_len_bytes,
         );
         if let Some(watch) = &self.job.watch {
@@ -125,6 +135,15 @@ impl Report<'_> {
         }
         out.push_str("\n\n");
         out
+    }
+
+    /// `None` for `k8s-cluster`, whose resources have keys of different sizes.
+    fn key_bytes(&self) -> Option<usize> {
+        if self.job.cluster.is_some() {
+            None
+        } else {
+            Some(self.job.plan.settings.names.len_bytes())
+        }
     }
 
     /// One row per kind, and the sum of the requests if there are several kinds.
@@ -195,7 +214,9 @@ impl Report<'_> {
         // With `--cheap`, the keys are not counted.
         if !self.job.plan.is_cheap && self.rows().iter().any(|row| is_range(row) && row.1.keys == 0)
         {
-            out.push_str("no range found a key: run the fill load first\n");
+            out.push_str(
+                "no range found a key: run the fill load first, and pass --keep to both\n",
+            );
         }
         if self.is_behind() {
             let _ = writeln!(
@@ -241,11 +262,12 @@ impl Report<'_> {
         json!({
             "version": env!("CARGO_PKG_VERSION"), "command": self.command, "machine": machine(),
             "begun_unix_s": begun.as_secs(),
+            "server": self.server.json(), "key_prefix": plan.prefix,
             "load": {
                 "kinds": self.job.names(), "rate": rate,
                 "clients": plan.clients, "conns": plan.conns, "threads": plan.threads,
                 "keys": plan.settings.picker.count(), "value_bytes": plan.settings.value_len_bytes,
-                "endpoints": endpoints, "seed": plan.seed,
+                "key_bytes": self.key_bytes(), "endpoints": endpoints, "seed": plan.seed,
                 "sources": plan.target.sources.len().max(1),
                 "call_timeout_s": plan.target.call_timeout.map(|it| it.as_secs_f64()),
                 "watchers": self.job.watch.as_ref().map(|watch| watch.watchers),

@@ -42,7 +42,7 @@ impl Screen {
     pub fn show(&mut self, progress: &Progress) {
         match self.style {
             Style::Quiet => {}
-            Style::Lines => eprintln!("{}", progress_line(progress)),
+            Style::Lines => self.note(&progress_line(progress)),
             Style::Live => {
                 let text = self.draw(progress);
                 self.replace(&text);

@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use crate::cheap::CheapConnection;
 use crate::client::{CallError, Caller, Connection, Rpc, Target};
+use crate::invocation::Invocation;
 use crate::pace::{Pace, Pacer, Timeline};
 use crate::record::ThreadStats;
 use crate::schedule::{Arrivals, Schedule};
@@ -57,6 +58,9 @@ pub struct Plan {
     /// The TTL of the leases that keepalives renew.
     pub lease_ttl_s: i64,
     pub settings: Arc<Settings>,
+    /// The prefix of every key that the load reads or writes.
+    pub prefix: String,
+    pub invocation: Arc<Invocation>,
 }
 
 /// The final results of a thread.
@@ -110,8 +114,9 @@ impl ClientThread {
                 tracker: Rc::default(),
                 verify: plan.verify,
             };
-            if needs_lease {
-                client.take_lease(plan.lease_ttl_s).await?;
+            if needs_lease && !plan.invocation.is_stopped() {
+                let lease = client.take_lease(plan.lease_ttl_s).await?;
+                plan.invocation.leases().push(lease);
             }
             clients.push(client);
         }
@@ -125,18 +130,19 @@ impl ClientThread {
         left: Option<Arc<AtomicI64>>,
     ) -> std::io::Result<Outcome> {
         let ClientThread { plan, index, stats, clients, cheap } = self;
+        let stop = Arc::clone(&plan.invocation.stop);
         let pacer = match plan.pacing {
             Pacing::Closed => None,
             Pacing::Open { rate_per_s, arrivals } => {
                 // Random streams below `u32::MAX` belong to the clients, one per client ID.
                 let random = Random::stream(plan.seed, u64::from(u32::MAX) + u64::from(index));
                 let schedule = Schedule::new(arrivals, rate_per_s, index, plan.threads, random);
-                Some(Pacer::new(timeline, left.clone(), schedule))
+                Some(Pacer::new(timeline, left.clone(), Arc::clone(&stop), schedule))
             }
         };
         let pace = match &pacer {
             Some(pacer) => Pace::Open(Rc::clone(pacer)),
-            None => Pace::Closed { timeline, left },
+            None => Pace::Closed { timeline, left, stop },
         };
         // Wait for the common start time: a closed loop has no schedule to hold clients back.
         tokio::time::sleep_until(timeline.load_start.into()).await;
@@ -216,11 +222,12 @@ struct Client {
 }
 
 impl Client {
-    async fn take_lease(&mut self, ttl_s: i64) -> Result<(), CallError> {
+    async fn take_lease(&mut self, ttl_s: i64) -> Result<i64, CallError> {
         let request = LeaseGrantRequest { ttl: ttl_s, id: 0 };
         let reply = self.caller.unary(Rpc::LeaseGrant, frame(&request)).await?;
-        self.workload.set_lease(LeaseGrantResponse::decode(reply)?.id);
-        Ok(())
+        let id = LeaseGrantResponse::decode(reply)?.id;
+        self.workload.set_lease(id);
+        Ok(id)
     }
 
     async fn run(mut self, pace: Pace, timeline: Timeline) {

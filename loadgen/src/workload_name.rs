@@ -25,13 +25,13 @@ pub enum WorkloadName {
     /// Preset: 5,000 Kubernetes nodes each renew their lease every ten seconds
     K8sNodes,
     /// Preset: the store of 100,000 Kubernetes nodes, with ten objects (--keys) per node. It
-    /// overwrites keys under /registry/ and compacts
+    /// writes several GB, and needs --compact-interval to stay at that size
     K8sCluster,
     /// Preset: 1,000 watchers of a configuration that changes 20 times per second
     ConfigWatch,
     /// Preset: 100 clients take and release 1,000 locks and renew their leases
     Locks,
-    /// Preset YCSB A: half reads, half writes (before any ycsb load: fill --val-size 1000)
+    /// Preset YCSB A: half reads, half writes (first fill --val-size 1000, and both with --keep)
     YcsbA,
     /// Preset YCSB B: 95 % reads, 5 % writes
     YcsbB,
@@ -56,7 +56,7 @@ impl WorkloadName {
             WorkloadName::K8sNodes => (
                 WorkloadName::Mix,
                 "--mix txn-cas=95,range=5 --rate 500 --clients 5000 --keys 5000 --key-space own \
-                 --key-prefix /registry/leases/kube-node-lease/ --key-size 40 --val-size 500 \
+                 --key-size 40 --val-size 500 \
                  --warmup 10s --duration 30s"
                     .to_owned(),
             ),
@@ -68,14 +68,12 @@ impl WorkloadName {
             ),
             WorkloadName::ConfigWatch => (
                 WorkloadName::Watch,
-                "--rate 20 --watchers 1000 --streams 100 --keys 100 --key-prefix config/ \
-                 --key-size 16 --val-size 1024"
-                    .to_owned(),
+                "--rate 20 --watchers 1000 --streams 100 --keys 100 --val-size 1024".to_owned(),
             ),
             WorkloadName::Locks => (
                 WorkloadName::Mix,
                 "--mix txn-cas=40,delete=40,lease-keepalive=20 --clients 100 --keys 1000 \
-                 --key-prefix locks/ --key-size 16 --val-size 32"
+                 --val-size 32"
                     .to_owned(),
             ),
             WorkloadName::YcsbA => ycsb("--mix range=50,put=50"),

@@ -273,7 +273,7 @@ class Soak(TlsServers):
         command = [
             self.loadgen, *flags.split(), *(f"--{flag}={self.certificates}/{file}" for flag, file in files.items()),
             f"--endpoints={self.tls_urls[LEADER]},{self.tls_urls[FOLLOWER]}", f"--sources={loopback_address()}",
-            f"--user=root:{PASSWORD}", f"--key-prefix=k/{self.unique()}/", "--key-size=24", "--warmup=0s",
+            f"--user=root:{PASSWORD}", "--keep", f"--key-prefix=k/{self.unique()}/", "--key-size=24", "--warmup=0s",
             f"--patience={TIMEOUT_S}s", "--quiet", "--json=-",
         ]  # fmt: skip
         done = subprocess.run(command, capture_output=True, text=True)

@@ -111,12 +111,15 @@ class Servers(Cluster):
         return response
 
     def load_command(self, member, flags):
-        """The command line of cored-loadgen. The member `None` stands for all."""
+        """The command line of cored-loadgen. The member `None` stands for all.
+
+        The keys stay for the next load. They have 8 bytes and no prefix, unless `flags` says otherwise.
+        """
         ports = self.clients if member is None else [self.clients[member]]
-        endpoints = ",".join(f"127.0.0.1:{port}" for port in ports)
+        endpoints = ",".join(url(port) for port in ports)
         pids = ",".join(str(process.pid) for process in self.processes if process.poll() is None)
-        return [self.loadgen, *flags.split(), f"--endpoints={endpoints}", f"--server-pid={pids}", "--patience=60s",
-                "--quiet", "--json=-"]
+        return [self.loadgen, "--keep", "--key-prefix=", "--key-size=8", *flags.split(), f"--endpoints={endpoints}",
+                f"--server-pid={pids}", "--patience=60s", "--quiet", "--json=-"]
 
     def load(self, member, flags):
         """Runs cored-loadgen, and returns its result. Fails if a request has failed or an event is missing."""

@@ -31,6 +31,7 @@ mod impostor;
 mod io;
 mod kill_nine;
 mod large_responses;
+mod load_generator;
 mod log;
 mod maintenance;
 mod memory_soak;

@@ -13,6 +13,7 @@ use cored_proto::sizes::MESSAGE_BYTES_MAX;
 
 use crate::cheap::REQUEST_BYTES_MAX;
 use crate::client::Target;
+use crate::invocation::Invocation;
 use crate::keyspace::{KeyDistribution, KeyNames, KeyPicker};
 use crate::kubernetes::{ClusterPlan, RATE_PER_OBJECT};
 use crate::run::Job;
@@ -27,9 +28,13 @@ use crate::workload_name::WorkloadName;
 ///
 /// A preset is a load with different defaults, which any flag can override.
 ///
-/// Exit codes: 0 success; 1 the load could not run; 2 invalid command line; 3 requests failed or
-/// timed out, --rate was not reached, or --sweep found no rate; 4 an acknowledged write was lost,
-/// changed or out of order, or a watcher missed an event.
+/// A run writes under a new prefix, and removes its keys and leases when it exits, also after
+/// Ctrl-C. The history of its writes counts against the server's quota until the next compaction.
+///
+/// Exit codes: 0 success; 1 the load could not run, or its keys could not be removed; 2 invalid
+/// command line; 3 requests failed or timed out, --rate was not reached, or --sweep found no rate;
+/// 4 an acknowledged write was lost, changed or out of order, or a watcher missed an event; 130 a
+/// signal stopped the load.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cored-loadgen", version, args_override_self = true)]
 pub struct Args {
@@ -84,7 +89,8 @@ pub struct Args {
     #[arg(long, value_parser = parse_duration)]
     pub warmup: Option<Duration>,
 
-    /// How long to wait for outstanding responses, and for the server when reading back
+    /// How long to wait for outstanding responses, and for the server when reading back or
+    /// removing the keys
     #[arg(long, value_parser = parse_duration, default_value = "10s")]
     pub patience: Duration,
 
@@ -92,13 +98,18 @@ pub struct Args {
     #[arg(long)]
     pub mix: Option<Mix>,
 
-    /// Key size in bytes, including the prefix
-    #[arg(long, default_value_t = 8)]
-    pub key_size: usize,
+    /// Key size in bytes, including the prefix [default: the prefix and 8 digits]
+    #[arg(long)]
+    pub key_size: Option<usize>,
 
-    /// Prefix of every key
-    #[arg(long, default_value = "")]
+    /// Prefix of every key. Without --keep, a load that writes adds a random ID of 9 bytes to it
+    #[arg(long, default_value = "cored-loadgen/")]
     pub key_prefix: String,
+
+    /// Use the keys directly under --key-prefix, even if they exist, and remove no keys or leases.
+    /// A later run finds the keys if it has --keep too, or only reads
+    #[arg(long)]
+    pub keep: bool,
 
     /// Value size in bytes
     #[arg(long, default_value_t = 256)]
@@ -158,9 +169,10 @@ pub struct Args {
     #[arg(long)]
     pub prev_kv: bool,
 
-    /// How often k8s-cluster compacts, and how much history it keeps
-    #[arg(long, value_parser = parse_duration, default_value = "5m")]
-    pub compact_interval: Duration,
+    /// How often k8s-cluster compacts, and how much history it keeps; Kubernetes uses 5m. This
+    /// discards the history of all keys in the cluster [default: never]
+    #[arg(long, value_parser = parse_duration)]
+    pub compact_interval: Option<Duration>,
 
     /// Seed for keys, values and random arrivals
     #[arg(long, default_value_t = 1)]
@@ -209,6 +221,9 @@ pub struct Args {
     /// The command line with passwords redacted.
     #[arg(skip)]
     pub command: String,
+
+    #[arg(skip)]
+    pub invocation: Arc<Invocation>,
 }
 
 impl Args {
@@ -297,6 +312,8 @@ impl Args {
             is_cheap: self.cheap,
             lease_ttl_s: self.lease_ttl.max(lease_ttl_for(self.rate, clients, &settings.mix)),
             settings,
+            prefix: self.prefix(),
+            invocation: Arc::clone(&self.invocation),
         };
         let watch =
             (self.workload == WorkloadName::Watch).then(|| Arc::new(self.watch_plan(&plan)));
@@ -307,20 +324,45 @@ impl Args {
         self.keys.unwrap_or(if self.workload == WorkloadName::Watch { 1 } else { 100_000 })
     }
 
-    fn check(&self) -> Result<(), String> {
-        let writes = match (self.workload, &self.mix) {
-            (WorkloadName::Mix, None) => {
-                return Err("a mix needs --mix, such as put=60,range=40".to_owned());
-            }
+    /// The prefix that belongs to this invocation alone, and whose keys it removes. There is none
+    /// with --keep, or for a load that only reads.
+    pub fn own_prefix(&self) -> Option<String> {
+        if self.keep || !self.writes() {
+            return None;
+        }
+        Some(format!("{}{:08x}/", self.key_prefix, self.invocation.id))
+    }
+
+    fn prefix(&self) -> String {
+        self.own_prefix().unwrap_or_else(|| self.key_prefix.clone())
+    }
+
+    fn names(&self) -> Result<KeyNames, String> {
+        let prefix = self.prefix();
+        let digits = self.keys().to_string().len().max(8);
+        KeyNames::new(&prefix, self.key_size.unwrap_or(prefix.len() + digits), self.keys())
+    }
+
+    /// Whether the load puts or deletes keys.
+    fn writes(&self) -> bool {
+        match (self.workload, &self.mix) {
+            (WorkloadName::Range | WorkloadName::LeaseKeepalive, _) => false,
             (WorkloadName::Mix, Some(mix)) => {
                 mix.kinds().any(|kind| !matches!(kind, Kind::Range | Kind::LeaseKeepalive))
             }
-            (WorkloadName::Watch, Some(mix)) if *mix == Mix::only(Kind::TxnCas) => true,
-            (_, Some(_)) => return Err("--mix does not apply to this load".to_owned()),
-            (workload, None) => {
-                !matches!(workload, WorkloadName::Range | WorkloadName::LeaseKeepalive)
+            _ => true,
+        }
+    }
+
+    fn check(&self) -> Result<(), String> {
+        match (self.workload, &self.mix) {
+            (WorkloadName::Mix, None) => {
+                return Err("a mix needs --mix, such as put=60,range=40".to_owned());
             }
-        };
+            (WorkloadName::Mix, Some(_)) | (_, None) => {}
+            (WorkloadName::Watch, Some(mix)) if *mix == Mix::only(Kind::TxnCas) => {}
+            (_, Some(_)) => return Err("--mix does not apply to this load".to_owned()),
+        }
         if self.rate.is_some_and(|rate| !(rate > 0.0 && rate <= 1e9)) {
             return Err("--rate must be above 0 and at most 1000000000".to_owned());
         }
@@ -331,7 +373,7 @@ impl Args {
                         no --rate, --requests or --warmup"
                 .to_owned());
         }
-        let is_large = self.key_size.saturating_add(self.val_size) > REQUEST_BYTES_MAX;
+        let is_large = self.names()?.len_bytes().saturating_add(self.val_size) > REQUEST_BYTES_MAX;
         if self.cheap && (is_large || !self.sends_only(&[Kind::Put, Kind::Range, Kind::Delete])) {
             return Err(format!(
                 "--cheap is for put, range and delete, with up to {REQUEST_BYTES_MAX} bytes"
@@ -345,7 +387,7 @@ impl Args {
         if self.range_keys > self.keys() {
             return Err("--range-keys is more than --keys".to_owned());
         }
-        if self.verify && !writes {
+        if self.verify && !self.writes() {
             return Err("--verify needs a load that writes".to_owned());
         }
         if self.workload == WorkloadName::Watch && (self.verify || self.val_size < TAG_BYTES) {
@@ -377,7 +419,7 @@ impl Args {
             "needs between 100 and 100000000 --keys"
         } else if self.val_size < 4 * TAG_BYTES {
             "needs a --val-size of at least 64"
-        } else if self.compact_interval.is_zero() {
+        } else if self.compact_interval == Some(Duration::ZERO) {
             "needs a --compact-interval above 0"
         } else {
             return Ok(());
@@ -405,7 +447,7 @@ impl Args {
         };
         Ok(Settings {
             mix,
-            names: KeyNames::new(&self.key_prefix, self.key_size, self.keys())?,
+            names: self.names()?,
             picker: KeyPicker::new(shape, self.keys()),
             value_len_bytes: self.val_size,
             range_keys: self.range_keys,

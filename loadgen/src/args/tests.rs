@@ -62,14 +62,28 @@ fn leases_live_until_their_clients_renew_them() {
 
 #[test]
 fn watchers_watch_exactly_what_is_written() {
-    let one = job("watch --watchers 5").unwrap();
+    let one = job("watch --watchers 5 --keep --key-prefix=").unwrap();
     let plan = one.watch.as_ref().unwrap();
     assert_eq!((&plan.key[..], &plan.range_end[..]), (&b"00000000"[..], &b""[..]));
     assert_eq!((plan.streams, plan.conns), (5, 5));
     assert_eq!(one.names(), ["put", "event"]);
-    let many = job("watch --keys 100 --key-prefix w/").unwrap();
+    let many = job("watch --keys 100 --keep --key-prefix w/ --key-size 8").unwrap();
     let plan = many.watch.unwrap();
     assert_eq!((&plan.key[..], &plan.range_end[..]), (&b"w/000000"[..], &b"w/000100"[..]));
+}
+
+#[test]
+fn only_a_load_that_writes_and_keeps_nothing_has_a_prefix_of_its_own() {
+    let own_prefix = |line| read(line).unwrap().own_prefix();
+    assert!(own_prefix("put").unwrap().starts_with("cored-loadgen/"));
+    assert!(own_prefix("put --key-prefix a/").unwrap().starts_with("a/"));
+    assert_ne!(own_prefix("put"), own_prefix("put"));
+    for line in ["put --keep", "range", "ycsb-c"] {
+        assert_eq!(own_prefix(line), None, "{line}");
+        assert_eq!(job(line).unwrap().plan.settings.names.name(7), b"cored-loadgen/00000007");
+    }
+    let sweep = read("put --sweep").unwrap();
+    assert_eq!(sweep.step(10).own_prefix(), sweep.own_prefix());
 }
 
 #[test]

@@ -12,8 +12,9 @@
 //! connection for each resource, and watches the resource with `prev_kv`. One client lists the
 //! resources in turn, page by page at the revision of the first page. All requests are open loops.
 //!
-//! As in Kubernetes, a compaction keeps a whole interval of history. The first one that removes any
-//! therefore comes after two intervals.
+//! A compaction affects every client of the cluster, so the workload compacts only if it is given an
+//! interval. As in Kubernetes, a compaction keeps a whole interval of history. The first one that
+//! removes any therefore comes after two intervals.
 
 mod resource;
 
@@ -33,6 +34,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
 
 use crate::client::{CallError, Caller, Connection, Rpc};
+use crate::invocation::Invocation;
 use crate::pace::{Pacer, Timeline};
 use crate::record::ThreadStats;
 use crate::schedule::{Arrivals, Schedule};
@@ -70,7 +72,8 @@ const OUT_OF_RANGE: u32 = 11;
 pub struct ClusterPlan {
     /// Each has a connection and a watcher for each resource.
     pub api_servers: u32,
-    pub compact_interval: Duration,
+    /// `None` never compacts.
+    pub compact_interval: Option<Duration>,
 }
 
 /// The thread that runs the whole load.
@@ -97,17 +100,26 @@ impl ClusterThread {
         let servers = cluster.api_servers;
         let mut resources = Vec::new();
         let mut watchers = Vec::new();
-        for (prefix, objects, value_bytes) in [
+        let root = plan.prefix.strip_suffix('/').unwrap_or(&plan.prefix);
+        for (path, objects, value_bytes) in [
             ("/registry/leases/kube-node-lease/", nodes, pod_bytes / 4),
             ("/registry/minions/", nodes, 2 * pod_bytes),
             ("/registry/pods/default/", objects - 2 * nodes, pod_bytes),
         ] {
             let connections = Connection::establish(&plan.target, 0..servers).await?;
-            let resource = Rc::new(Resource::new(connections, prefix, objects, value_bytes));
-            let fill = |share| spawn_local(Rc::clone(&resource).fill(share, FILL_CLIENTS));
+            let prefix = format!("{root}{path}");
+            let resource = Rc::new(Resource::new(connections, &prefix, objects, value_bytes));
+            let fill = |share| {
+                let invocation = Arc::clone(&plan.invocation);
+                spawn_local(Rc::clone(&resource).fill(share, FILL_CLIENTS, invocation))
+            };
+            // Wait for all clients even if one fails, so that no write is in flight when the keys
+            // are removed.
+            let mut filled = Ok(());
             for task in Vec::from_iter((0..FILL_CLIENTS).map(fill)) {
-                join(task).await?;
+                filled = filled.and(join(task).await);
             }
+            filled?;
             resources.push(resource);
         }
         for resource in &resources {
@@ -144,7 +156,8 @@ impl ClusterThread {
         let watchers: Vec<_> = watchers.into_iter().map(listen).collect();
         let pace = |kind: usize, arrivals, rate_per_s| {
             let random = Random::stream(plan.seed, kind as u64);
-            (kind, Pacer::new(timeline, None, Schedule::new(arrivals, rate_per_s, 0, 1, random)))
+            let schedule = Schedule::new(arrivals, rate_per_s, 0, 1, random);
+            (kind, Pacer::new(timeline, None, Arc::clone(&plan.invocation.stop), schedule))
         };
         let pacers = [
             pace(LEASE, arrivals, rate_per_s * LEASE_SHARE),
@@ -153,10 +166,11 @@ impl ClusterThread {
         ];
         let (in_flight, deleted) = Default::default();
         let clients = Rc::new(Clients { timeline, stats, resources, in_flight, deleted });
-        let mut tasks = vec![
-            spawn_local(Rc::clone(&clients).list(Rc::clone(&pacers[PAGE].1))),
-            spawn_local(Rc::clone(&clients).compact(cluster.compact_interval)),
-        ];
+        let mut tasks = vec![spawn_local(Rc::clone(&clients).list(Rc::clone(&pacers[PAGE].1)))];
+        if let Some(interval) = cluster.compact_interval {
+            let invocation = Arc::clone(&plan.invocation);
+            tasks.push(spawn_local(Rc::clone(&clients).compact(interval, invocation)));
+        }
         let writers = plan.clients.max(2) as usize;
         for client in 0..writers {
             let (kind, pacer) = &pacers[if client < writers.div_ceil(11) { POD } else { LEASE }];
@@ -245,13 +259,16 @@ impl Clients {
         }
     }
 
-    async fn compact(self: Rc<Self>, interval: Duration) {
+    async fn compact(self: Rc<Self>, interval: Duration, invocation: Arc<Invocation>) {
         let mut caller = self.leases().caller(0);
         let mut due = self.timeline.load_start + interval;
         let mut compacted = 0;
         while due < self.timeline.window_end {
             let revision = self.leases().written.get().revision;
             tokio::time::sleep_until(due.into()).await;
+            if invocation.is_stopped() {
+                return;
+            }
             if revision > compacted {
                 let request = frame(&CompactionRequest { revision, physical: false });
                 let call = async {

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_client::frame;
@@ -13,6 +14,7 @@ use cored_random::Random;
 use prost::Message as _;
 
 use crate::client::{CallError, Caller, Connection, Rpc};
+use crate::invocation::Invocation;
 use crate::keyspace::KeyNames;
 use crate::tag::write_tag;
 use crate::watch::Goal;
@@ -81,12 +83,20 @@ impl Resource {
         self.cursor.get()
     }
 
-    /// Writes part `share` of `shares` equal parts of the objects.
-    pub(super) async fn fill(self: Rc<Self>, share: usize, shares: usize) -> Result<(), CallError> {
+    /// Writes part `share` of `shares` equal parts of the objects, unless the load is stopped.
+    pub(super) async fn fill(
+        self: Rc<Self>,
+        share: usize,
+        shares: usize,
+        invocation: Arc<Invocation>,
+    ) -> Result<(), CallError> {
         let mut caller = self.caller(share);
         let objects = self.objects() as usize;
         let batch = (FILL_BYTES / self.value.len()).clamp(1, FILL_OBJECTS);
         for first in (share * batch..objects).step_by(shares * batch) {
+            if invocation.is_stopped() {
+                break;
+            }
             let numbers = first..objects.min(first + batch);
             let put = |number| RequestOp { request: Some(self.put(number as u64, 0)) };
             let success = numbers.clone().map(put).collect();

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
@@ -77,6 +77,8 @@ pub enum RunError {
     /// A thread panicked and has printed the reason.
     #[error("a load thread failed")]
     Panicked,
+    #[error("stopped by a signal")]
+    Stopped,
 }
 
 /// The results since the last report.
@@ -138,8 +140,29 @@ enum Message {
 
 /// Runs `job` to completion, calling `report` about once per second and once more at the end.
 /// Failed requests are part of the result, not errors.
+///
+/// After an error, it stops the clients and waits up to the plan's timeout for their outstanding
+/// responses. Otherwise a write that is still in flight could recreate a key that the caller has
+/// just removed.
 pub fn run(
     job: &Job,
+    report: &mut dyn FnMut(&Progress) -> io::Result<()>,
+) -> Result<Measurements, RunError> {
+    let (sender, messages) = channel();
+    let result = run_threads(job, sender, &messages, report);
+    if result.is_err() {
+        job.plan.invocation.stop.store(true, Ordering::Relaxed);
+        let deadline = Instant::now() + job.plan.timeout;
+        // The channel is disconnected once all threads have exited.
+        while messages.recv_timeout(deadline.saturating_duration_since(Instant::now())).is_ok() {}
+    }
+    result
+}
+
+fn run_threads(
+    job: &Job,
+    sender: Sender<Message>,
+    messages: &Receiver<Message>,
     report: &mut dyn FnMut(&Progress) -> io::Result<()>,
 ) -> Result<Measurements, RunError> {
     let kinds = job.names().len();
@@ -153,7 +176,6 @@ pub fn run(
         None => clients.chain(watchers).collect(),
     };
 
-    let (sender, messages) = channel();
     let mut all_stats = Vec::new();
     let mut starts = Vec::new();
     for role in roles {
@@ -167,9 +189,16 @@ pub fn run(
             .spawn(move || run_thread(role, stats, sender, started))
             .map_err(|source| RunError::Machine { what: "start a thread", source })?;
     }
-    for _ in &starts {
-        match messages.recv() {
-            Ok(Message::Ready) => {}
+    drop(sender);
+    let mut ready = 0;
+    while ready < starts.len() {
+        let message = messages.recv_timeout(INTERVAL);
+        if job.plan.invocation.is_stopped() {
+            return Err(RunError::Stopped);
+        }
+        match message {
+            Ok(Message::Ready) => ready += 1,
+            Err(RecvTimeoutError::Timeout) => {}
             Ok(Message::NotConnected(error)) => return Err(RunError::Begin(error)),
             Ok(Message::Failed(source)) => {
                 return Err(RunError::Machine { what: "start a thread's executor", source });
@@ -184,7 +213,7 @@ struct Coordinator<'a> {
     job: &'a Job,
     timeline: Timeline,
     stats: Vec<Arc<ThreadStats>>,
-    messages: Receiver<Message>,
+    messages: &'a Receiver<Message>,
     goal: watch::Sender<Option<Goal>>,
     total: Record,
     /// An empty record that is swapped with each thread's record in turn.
@@ -203,7 +232,7 @@ impl<'a> Coordinator<'a> {
     fn new(
         job: &'a Job,
         stats: Vec<Arc<ThreadStats>>,
-        messages: Receiver<Message>,
+        messages: &'a Receiver<Message>,
     ) -> Coordinator<'a> {
         let kinds = job.names().len();
         let load_start = Instant::now() + START_DELAY;
@@ -273,6 +302,9 @@ impl<'a> Coordinator<'a> {
                 }
                 Ok(_) | Err(RecvTimeoutError::Disconnected) => return Err(RunError::Panicked),
                 Err(RecvTimeoutError::Timeout) => self.read_clocks(),
+            }
+            if self.job.plan.invocation.is_stopped() {
+                return Err(RunError::Stopped);
             }
             if self.reported_at + INTERVAL <= Instant::now() {
                 self.report(report).map_err(write_error)?;

@@ -6,6 +6,7 @@ use crate::fake::{Fake, Faults};
 use crate::page::page;
 use crate::readback::{ReadBackPlan, read_back};
 use crate::report::Report;
+use crate::server::Server;
 use crate::sweep::Sweep;
 use crate::verify::Verdict;
 use crate::workload::Tag;
@@ -13,6 +14,7 @@ use clap::Parser;
 use cored_net::testing::wait::{TIMEOUT, wait_for};
 
 struct Run {
+    server: Server,
     job: Job,
     measured: Measurements,
     verdict: Option<Verdict>,
@@ -22,6 +24,7 @@ struct Run {
 impl Run {
     fn report(&self) -> Report<'_> {
         Report {
+            server: &self.server,
             job: &self.job,
             measured: &self.measured,
             verdict: self.verdict.as_ref(),
@@ -48,7 +51,7 @@ fn drive(faults: Faults, line: &str) -> Run {
     })
     .unwrap();
     let verdict = args.verify.then(|| check(&job, &measured));
-    Run { job, measured, verdict, reports }
+    Run { server: Server::without_members(), job, measured, verdict, reports }
 }
 
 /// Repeats a run that is limited by time, until one gets as far as the test needs.
@@ -257,8 +260,15 @@ fn a_sweep_tells_a_rate_below_a_servers_limit_from_one_above() {
     let holds = |rate_per_s| {
         let job = args.step(rate_per_s).job(&args.client().unwrap()).unwrap();
         let measured = run(&job, &mut |_| Ok(())).unwrap();
-        let report =
-            Report { job: &job, measured: &measured, verdict: None, sweep: None, command: "" };
+        let server = &Server::without_members();
+        let report = Report {
+            server,
+            job: &job,
+            measured: &measured,
+            verdict: None,
+            sweep: None,
+            command: "",
+        };
         Sweep::new(args.slo, args.rate)
             .add(rate_per_s, &job, &measured, report.has_failures())
             .holds

@@ -1,10 +1,11 @@
-//! Exit codes when no measurement is possible.
+//! Exit codes when no measurement is possible. The tests with a server are in `tests/integration`.
+//! This file has the same name, so that `--test integration` builds the binary for them.
 
 use std::process::Command;
 
 fn run(arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cored-loadgen"));
-    let output = command.args(arguments).output().expect("the binary runs");
+    let output = command.env_clear().args(arguments).output().expect("the binary runs");
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 

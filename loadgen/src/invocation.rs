@@ -1,0 +1,34 @@
+//! What all runs of one invocation share. A sweep has several runs, and removes their keys and
+//! leases together.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+#[derive(Debug)]
+pub struct Invocation {
+    /// A random ID, which gives the invocation a key prefix that nobody else uses.
+    pub id: u32,
+    /// Once it is set, clients send no further requests. A signal or an error sets it.
+    pub stop: Arc<AtomicBool>,
+    leases: Mutex<Vec<i64>>,
+}
+
+impl Default for Invocation {
+    fn default() -> Invocation {
+        // Independent of --seed: two invocations with the same flags must not share keys.
+        let id = RandomState::new().hash_one(()) as u32;
+        Invocation { id, stop: Arc::default(), leases: Mutex::default() }
+    }
+}
+
+impl Invocation {
+    pub fn is_stopped(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
+    }
+
+    /// The IDs of the leases that the clients have been granted.
+    pub fn leases(&self) -> MutexGuard<'_, Vec<i64>> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,175 @@
+//! `cored-loadgen` as a guest of a cluster that has other users.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::common::auth::{PASSWORD, enable_for_tenants};
+use crate::common::cluster::Cluster;
+use crate::common::http::{b64, text};
+use crate::common::wait::{TIMEOUT, wait_until};
+use crate::common::{Process, Server, ctl, free_port};
+
+/// Keys of the cluster's other users, with names that the load generator could choose too.
+const FOREIGN_KEYS: [&str; 4] = [
+    "/registry/minions/000000000000000000000000",
+    "00000000",
+    "app/00000000",
+    "cored-loadgen/00000000",
+];
+
+/// The endpoint is only in the environment.
+fn loadgen(port: u16, line: &str) -> Command {
+    let path = Path::new(env!("CARGO_BIN_EXE_cored")).with_file_name("cored-loadgen");
+    assert!(path.exists(), "cored-loadgen is not built: run the tests with --workspace");
+    let mut command = Command::new(path);
+    command.env_clear().env("ETCDCTL_ENDPOINTS", format!("127.0.0.1:{port}"));
+    command.args(line.split(' ')).arg("--quiet").arg(format!("--patience={TIMEOUT:?}"));
+    command
+}
+
+fn run(command: &mut Command) -> String {
+    ctl::output(command).unwrap_or_else(|output| panic!("{command:?}: {output}"))
+}
+
+fn server_with_foreign_keys() -> Server {
+    let server = Server::start();
+    for key in FOREIGN_KEYS {
+        server.put(key, "foreign");
+    }
+    server
+}
+
+/// All keys at this revision, or at the latest for 0.
+fn keys(server: &Server, revision: i64) -> Vec<String> {
+    let all =
+        json!({"key": b64("\0"), "range_end": b64("\0"), "keys_only": true, "revision": revision});
+    let (status, range) = server.call("/v3/kv/range", &all);
+    assert_eq!(status, 200, "{range}");
+    range["kvs"].as_array().into_iter().flatten().map(|kv| text(&kv["key"])).collect()
+}
+
+fn leases(server: &Server) -> usize {
+    server.call("/v3/lease/leases", &json!({})).1["leases"].as_array().map_or(0, Vec::len)
+}
+
+#[track_caller]
+fn assert_unchanged(server: &Server, line: &str) {
+    assert_eq!(keys(server, 0), FOREIGN_KEYS, "{line}");
+    for key in FOREIGN_KEYS {
+        assert_eq!(server.get(key).as_deref(), Some("foreign"), "{line}: {key}");
+    }
+    assert_eq!(leases(server), 0, "{line}");
+    assert_eq!(keys(server, 2), FOREIGN_KEYS[..1], "{line}: the history is not compacted");
+}
+
+#[test]
+fn every_load_leaves_the_cluster_as_it_found_it() {
+    let server = server_with_foreign_keys();
+    for line in [
+        "put --requests 5 --keys 1 --verify",
+        "put --requests 5 --keys 1 --key-prefix app/",
+        "put --requests 5 --keys 1 --key-prefix=",
+        "delete --requests 5 --keys 1",
+        "mix --mix put=50,delete=50 --key-space queue --cheap --requests 20",
+        // More keys than one deletion removes.
+        "fill --keys 5100 --val-size 1",
+        "lease-keepalive --requests 5 --clients 3 --lease-ttl 3600",
+        "locks --requests 20 --clients 3 --lease-ttl 3600",
+        "config-watch --requests 3 --watchers 2",
+        "k8s-nodes --requests 20 --clients 3 --warmup 0s",
+    ] {
+        run(&mut loadgen(server.port(), line));
+        assert_unchanged(&server, line);
+    }
+}
+
+#[test]
+fn a_signal_stops_the_load_and_its_keys_are_removed() {
+    let server = server_with_foreign_keys();
+    for (signal, line) in [
+        (libc::SIGINT, "locks --duration 1h --lease-ttl 3600"),
+        (libc::SIGTERM, "put --cheap --clients 100 --keys 1000 --duration 1h"),
+        (libc::SIGINT, "watch --rate 100 --watchers 2 --duration 1h"),
+        (libc::SIGINT, "k8s-cluster --keys 1000 --val-size 64"),
+    ] {
+        let mut load = Process::spawn(&mut loadgen(server.port(), line));
+        wait_until("the load writes", || keys(&server, 0).len() > FOREIGN_KEYS.len());
+        for key in keys(&server, 0) {
+            assert!(key.starts_with("cored-loadgen/") || FOREIGN_KEYS.contains(&&*key), "{key}");
+        }
+        load.signal(signal);
+        let (status, output) = load.end();
+        assert_eq!(status.code(), Some(130), "{line}: {output}");
+        assert_unchanged(&server, line);
+    }
+}
+
+#[test]
+fn the_keys_are_removed_after_an_error() {
+    let server = server_with_foreign_keys();
+    let line = "put --requests 5 --json /dev/full";
+    let output = ctl::output(&mut loadgen(server.port(), line)).expect_err("the device is full");
+    assert!(output.contains("/dev/full"), "{output}");
+    assert_unchanged(&server, line);
+}
+
+#[test]
+fn kept_keys_are_found_by_later_runs() {
+    let server = Server::start();
+    let run = |line| run(&mut loadgen(server.port(), line));
+    run("fill --keys 2 --keep");
+    assert!(run("range --keys 2 --requests 5").contains("keys in responses 5"));
+    run("lease-keepalive --requests 1 --lease-ttl 3600 --keep");
+    run("fill --keys 1 --keep --key-prefix= --key-size 8");
+    run("put --keys 2 --requests 5");
+    assert_eq!(keys(&server, 0), ["00000000", "cored-loadgen/00000000", "cored-loadgen/00000001"]);
+    assert_eq!(leases(&server), 1);
+}
+
+#[test]
+fn a_flag_takes_precedence_over_its_variable() {
+    let server = Server::start();
+    let line = format!("put --requests 1 --endpoints http://127.0.0.1:{}", server.port());
+    // The user is meant for another cluster. This one has no authentication.
+    let variables = [("ETCDCTL_USER", "root:secret"), ("ETCDCTL_CACERT", "")];
+    run(loadgen(free_port(), &line).envs(variables));
+}
+
+#[test]
+fn a_tenant_is_told_to_choose_a_prefix_that_it_may_use() {
+    let server = Server::start();
+    enable_for_tenants(server.port());
+    let as_tenant = |line| {
+        ctl::output(loadgen(server.port(), line).env("ETCDCTL_USER", format!("a:{PASSWORD}")))
+    };
+    let output = as_tenant("put --requests 1").expect_err("it may only use a/");
+    assert!(output.contains("--key-prefix") && output.contains("permission denied"), "{output}");
+    as_tenant("put --requests 1 --key-prefix a/").expect("it may use a/");
+}
+
+#[test]
+fn endpoints_of_different_clusters_get_no_load() {
+    let servers = [Server::start(), Server::start()];
+    let [first, second] = [0, 1].map(|index| format!("127.0.0.1:{}", servers[index].port()));
+    let line = format!("put --requests 10 --clients 2 --keep --endpoints {first},{second}");
+    let output = ctl::output(&mut loadgen(free_port(), &line)).expect_err("there are two clusters");
+    assert!(output.contains(&second), "{output}");
+    assert!(servers.iter().all(|server| keys(server, 0).is_empty()));
+}
+
+#[test]
+fn the_report_names_the_server_its_release_and_its_members() {
+    let cluster = Cluster::start();
+    let port = cluster.ports()[0];
+    let release = env!("CARGO_PKG_VERSION");
+    let table = run(&mut loadgen(port, "range --serializable --requests 1"));
+    let expected = format!("server: cored {release} at 127.0.0.1:{port}; 3 members: ");
+    assert!(table.starts_with(&expected), "{table}");
+    let json = run(&mut loadgen(port, "range --serializable --requests 1 --json -"));
+    let json: Value = serde_json::from_str(&json).expect("JSON");
+    let endpoint = &json["server"]["endpoints"][0];
+    assert_eq!((&endpoint["name"], &endpoint["release"]), (&json!("cored"), &json!(release)));
+    assert_eq!(json["server"]["members"].as_array().map(Vec::len), Some(3));
+}
