@@ -31,7 +31,7 @@ from common.system import CPUS
 from common.volumes import LIMITS, create_volume
 
 TITLE = "Capacity on a cloud disk"
-DURATION = "about a day, or 40 minutes for the README's figures"
+DURATION = "about a day, or 40 minutes for docs/measurements.md"
 NEEDS = "root, and optionally etcd"
 
 # The server that is told its volume's limit. table.py finds its runs by this name.

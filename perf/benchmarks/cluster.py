@@ -1,4 +1,4 @@
-"""Compares etcd and cored with one member and with three, for the README's table.
+"""Compares etcd and cored with one member and with three, for the README and docs/measurements.md.
 
 - memory after the same number of puts, and that of an idle store;
 - puts from 1, 8 and 1,000 clients and at a moderate rate, and linearizable ranges: throughput, latency, and the CPU time

@@ -5,7 +5,7 @@ import math
 
 COLORS = ["#0072b2", "#d55e00", "#009e73", "#cc79a7"]
 # The chart has its own background, so it is also readable on a page whose theme is not the system's.
-DOT_STYLE = """<style>
+THEMED_STYLE = """<style>
 svg { fill: #1f2328 } .page { fill: #fff } .grid { stroke: #d8dee4 } .gap { stroke: #8c959f }
 .dot0 { fill: #0072b2 } .dot1 { fill: #c45500 }
 @media (prefers-color-scheme: dark) {
@@ -111,7 +111,7 @@ def dot_chart(title, names, labels, panels):
         share = (math.log10(value) - low) / (high - low)
         return round(left + panel * panel_width + margin / 2 + share * (panel_width - 1.5 * margin))
 
-    parts = [DOT_STYLE, '<rect class="page" width="100%" height="100%"/>', text(10, 18, title, attributes=' font-weight="bold"')]
+    parts = [THEMED_STYLE, '<rect class="page" width="100%" height="100%"/>', text(10, 18, title, attributes=' font-weight="bold"')]
     for server, name in enumerate(names):
         parts += [dot(server, 16 + 90 * server, 46), text(26 + 90 * server, 46, name, attributes=f' class="dot{server}"')]
     parts += [text(left - 14, top + row * row_height, label, "end") for row, label in enumerate(labels)]
@@ -130,3 +130,26 @@ def dot_chart(title, names, labels, panels):
                 parts.append(dot(server, x, y) + text(x + offset, y, figure, anchor, f' class="dot{server}" font-size="11"'))
     size = f'width="{width}" height="{bottom + 28}" viewBox="0 0 {width} {bottom + 28}"'
     return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="12">', *parts, "</svg>\n"])
+
+
+def bar_chart(title, names, labels, pairs):
+    """Returns a chart that compares two servers, with two bars for each label and a linear axis that starts at zero.
+
+    `pairs` has a pair of values for each label, in the order of `names`.
+    """
+    left, top, bar_height, row_height, length, width = 215, 40, 16, 44, 400, 740
+    highest = max(value for pair in pairs for value in pair)
+    height = top + len(labels) * row_height
+    parts = [THEMED_STYLE, '<rect class="page" width="100%" height="100%"/>',
+             f'<text x="10" y="22" font-weight="bold">{html.escape(title, quote=False)}</text>']  # fmt: skip
+    for row, (label, pair) in enumerate(zip(labels, pairs)):
+        y = top + row * row_height
+        parts.append(f'<text x="{left - 10}" y="{y + bar_height + 4}" text-anchor="end">{html.escape(label, quote=False)}</text>')
+        for server, (name, value) in enumerate(zip(names, pair)):
+            bar = round(length * value / highest)
+            bar_y = y + server * (bar_height + 1)
+            parts.append(f'<rect class="dot{server}" x="{left}" y="{bar_y}" width="{bar}" height="{bar_height}"/>')
+            # Each bar is named, for readers who cannot tell the colors apart.
+            parts.append(f'<text x="{left + bar + 6}" y="{bar_y + 13}">{name} {value:,.0f}</text>')
+    size = f'width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
+    return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13">', *parts, "</svg>\n"])

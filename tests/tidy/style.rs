@@ -1,6 +1,6 @@
 //! The rules of style in CONTRIBUTING.md for which clippy has no lint.
 
-use super::{all_code, fail_if_any, files};
+use super::{all_code, fail_if_any, files, root};
 
 /// Words that hide the technical term, each with that term. `*` matches any suffix.
 const VAGUE_WORDS: &[(&str, &str)] = &[
@@ -25,6 +25,10 @@ const ESTABLISHED_TERMS: &[&str] = &[
     "refused stream",
     "answer section",
 ];
+
+/// The README makes the case and starts a server. Everything else belongs in `docs/`, which has no
+/// such limit.
+const README_WORDS_MAX: usize = 900;
 
 /// Names that others depend on: JSON keys, and a field of `simple_dns`.
 const FIXED_NAMES: &[&str] =
@@ -61,6 +65,13 @@ fn words(line: &str) -> String {
         previous = c;
     }
     words + " "
+}
+
+#[test]
+fn the_readme_is_short() {
+    let readme = std::fs::read_to_string(root().join("README.md")).expect("a page");
+    let words = readme.split_whitespace().count();
+    assert!(words <= README_WORDS_MAX, "README.md has {words} words");
 }
 
 #[test]

@@ -67,6 +67,7 @@ const RULES: &[(&str, &str)] = &[
     ),
     ("tests/clients/", "clients"),
     ("tests/ctl/", "ctl"),
+    ("examples/README.md", "languages"),
     ("examples/ tests/examples.py", "examples"),
     ("tests/s3.py", "s3"),
     ("tests/seaweed.py", "s3 kubelet"),

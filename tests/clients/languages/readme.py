@@ -1,4 +1,4 @@
-"""Runs the README's Python as it is shown, after its install line, in a new virtual environment. Usage: readme.py SERVER"""
+"""Runs the Python of examples/README.md as it is shown, after its install line, in a new virtual environment. Usage: readme.py SERVER"""
 
 import fcntl
 import os
@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from harness import ROOT, Process, b64, call, until
 
 SERVER = sys.argv[1]
-README = (ROOT / "README.md").read_text()
+README = (ROOT / "examples/README.md").read_text()
 SIOCSIFFLAGS = 0x8914
 IFF_UP = 1
 
