@@ -13,7 +13,7 @@ use rcgen::{SerialNumber, date_time_ymd};
 use rustls::{ClientConfig, HandshakeKind};
 
 use crate::common::certificates::{Authority, connect, get_status_line};
-use crate::common::{Process, READY, Server, ServerSetup, free_port};
+use crate::common::{Process, READY, Server, ServerSetup, auth, free_port};
 
 /// The first bytes of an HTTP/2 client.
 const HTTP2: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -385,4 +385,29 @@ fn the_expiry_of_a_generated_certificate_is_watched() {
         let page = server.http().request("GET", "/metrics", b"").expect("a response");
         String::from_utf8_lossy(&page.body).contains("fixtures/client/cert.pem")
     });
+}
+
+#[test]
+fn a_proxy_can_keep_the_user_of_its_certificate_from_its_clients() {
+    let place = ServerSetup::new();
+    let authority = Authority::new(place.directory.path(), "authority");
+    let own = authority.issue("server");
+    let flags = [
+        flag("cert-file", &own.cert_file),
+        flag("key-file", &own.key_file),
+        flag("trusted-ca-file", &authority.file),
+        "--client-cert-auth".into(),
+    ];
+    let server = start(place, &flags);
+    auth::enable_for_tenants(server.port());
+    let root = authority.client(Some(&authority.issue("root")));
+    let status_line = |header: &str| {
+        let mut connection = connect(server.port(), &root);
+        write!(connection, "GET /debug/hot HTTP/1.1\r\nhost: localhost\r\n{header}\r\n").unwrap();
+        let mut line = [0; 12];
+        connection.read_exact(&mut line).unwrap();
+        String::from_utf8_lossy(&line).into_owned()
+    };
+    assert_eq!(status_line(""), "HTTP/1.1 200");
+    assert_eq!(status_line("Grpcgateway-Accept: */*\r\n"), "HTTP/1.1 400");
 }

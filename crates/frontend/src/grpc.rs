@@ -146,7 +146,8 @@ pub(super) fn caller(headers: &HeaderMap, origin: &ConnectionInfo) -> Caller {
 /// cheaper than looking up each name.
 ///
 /// With `json`, only `Authorization` and headers prefixed with [`GATEWAY_PREFIX`] are metadata, as
-/// in grpc-gateway.
+/// in grpc-gateway. A proxy's `Grpcgateway-Accept` counts too, because the `/debug` pages accept
+/// certificates.
 fn metadata<'a>(
     headers: impl Iterator<Item = (&'a [u8], &'a [u8])>,
     origin: &ConnectionInfo,
@@ -167,7 +168,7 @@ fn metadata<'a>(
         };
         let name = match name.strip_prefix(GATEWAY_PREFIX) {
             Some(name) if json => name,
-            _ if json && name != b"authorization" => continue,
+            _ if json && !matches!(name, b"authorization" | b"grpcgateway-accept") => continue,
             _ => name,
         };
         let place = match name {
