@@ -15,6 +15,7 @@ mod cluster_faults;
 mod commands;
 mod conditions;
 mod costs;
+mod dev;
 mod differences;
 mod drop_in;
 mod dump;

@@ -12,8 +12,8 @@ Usage:
   cored [flags]
     Start a server.
 
-  cored dev [--members N] [--data-dir DIR]
-    Run a local test cluster of N members (default 3).
+  cored dev [--members N] [--data-dir DIR] [--secure]
+    Run a local test cluster of N members (default 3). --secure adds TLS and users.
 
   cored verify DIR
     Verify every byte of a stopped server's data directory.

@@ -27,6 +27,6 @@ pub use error::Error;
 pub use files::{bundle_validity_s, chain_validity_s};
 pub use handshake::{HandshakeCallback, Handshakes, Priority};
 pub use reader::Reader;
-pub use self_signed::make_self_signed;
+pub use self_signed::{Authority, make_self_signed, replace_file};
 pub use server::{Server, may_be_http1};
 pub use session::Session;

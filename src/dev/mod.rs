@@ -1,10 +1,13 @@
 //! `cored dev`: runs a local cluster for experimenting. Each member is a separate process, as in
 //! production, and exits when this process does.
 
+mod secure;
+
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -16,6 +19,7 @@ use cored_config::VERSION;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 
 use crate::process::{port, signals};
+use secure::Secrets;
 
 /// Parent of temporary data directories. Not `/tmp`, which may be a tmpfs.
 const TEMPORARY: &str = "/var/tmp";
@@ -36,6 +40,38 @@ pub struct Options {
     /// The directory for their data and logs [default: a temporary one that is deleted at the end].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// Use TLS for clients and peers, and enable authentication. Prints how to connect.
+    #[arg(long)]
+    secure: bool,
+}
+
+/// What stays the same when a member restarts.
+struct Cluster<'a> {
+    path: &'a Path,
+    is_persistent: bool,
+    /// By the member's index.
+    ports: Vec<Ports>,
+    secrets: Option<Secrets>,
+}
+
+impl Cluster<'_> {
+    fn url(&self, port: u16) -> String {
+        let scheme = if self.secrets.is_some() { "https" } else { "http" };
+        format!("{scheme}://localhost:{port}")
+    }
+
+    fn client_urls(&self) -> Vec<String> {
+        self.ports.iter().map(|ports| self.url(ports.client)).collect()
+    }
+
+    /// The value of `--initial-cluster`.
+    fn initial_cluster(&self) -> String {
+        let mut members = Vec::new();
+        for (index, Ports { peer, .. }) in self.ports.iter().enumerate() {
+            members.push(format!("m{}={}", index + 1, self.url(*peer)));
+        }
+        members.join(",")
+    }
 }
 
 enum Event {
@@ -48,35 +84,39 @@ enum Event {
 
 struct Member {
     name: String,
-    client: u16,
     process: Child,
 }
 
 /// Runs a cluster until a signal arrives. Must be called before the process starts any threads.
 pub fn run(options: &Options) -> io::Result<()> {
     signals::block();
-    let path = match &options.data_dir {
-        Some(path) => path.clone(),
-        None => Path::new(TEMPORARY).join(format!("cored-dev-{}", std::process::id())),
-    };
-    fs::create_dir_all(&path).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot create {}: {error}", path.display()))
-    })?;
-    let ended = supervise(options, &path);
-    if options.data_dir.is_none() {
-        fs::remove_dir_all(&path)?;
+    if let Some(path) = &options.data_dir {
+        fs::create_dir_all(path).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot create {}: {error}", path.display()))
+        })?;
+        return supervise(options, path);
     }
-    ended
+    // If the name were predictable, another user could create the directory first, and put
+    // certificates of their own into it.
+    let private = Permissions::from_mode(0o700);
+    let temporary =
+        tempfile::Builder::new().prefix("cored-dev-").permissions(private).tempdir_in(TEMPORARY)?;
+    supervise(options, temporary.path())?;
+    temporary.close()
 }
 
 fn supervise(options: &Options, path: &Path) -> io::Result<()> {
     let (events, received) = mpsc::channel();
     let signalled = events.clone();
     signals::watch(move |_| drop(signalled.send(Event::Signal)))?;
-    let ports = choose_ports(options)?;
-    let cluster = initial_cluster(&ports);
-    let start = |at: usize| start(path, at, ports[at], &cluster, &events);
-    let mut members = (0..ports.len()).map(start).collect::<io::Result<Vec<Member>>>()?;
+    let cluster = Cluster {
+        path,
+        is_persistent: options.data_dir.is_some(),
+        ports: choose_ports(options)?,
+        secrets: Secrets::open(path, options.secure, path.join("m1").try_exists()?)?,
+    };
+    let start = |at: usize| start(&cluster, at, &events);
+    let mut members = (0..cluster.ports.len()).map(start).collect::<io::Result<Vec<Member>>>()?;
 
     let mut running = members.len();
     let mut waited_for = (0..members.len()).collect::<BTreeSet<_>>();
@@ -84,17 +124,21 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
     let mut stops = false;
     while running > 0 || !stops {
         match received.recv().expect("this function has a sender") {
+            Event::Ready(_) if stops => {}
             Event::Ready(at) => {
                 waited_for.remove(&at);
                 if waited_for.is_empty() && !has_greeted {
                     has_greeted = true;
-                    print(&greeting(&members, path, options.data_dir.is_some()));
+                    if let Some(secrets) = &cluster.secrets
+                        && let Err(error) = secrets.enable_authentication(cluster.client_urls())
+                    {
+                        signal_all(&mut members, Signal::KILL);
+                        return Err(error);
+                    }
+                    print(&greeting(&cluster, &members));
                 } else if has_greeted {
-                    print(&format!(
-                        "{} is serving again, process {}\n",
-                        members[at].name,
-                        members[at].process.id()
-                    ));
+                    let Member { name, process } = &members[at];
+                    print(&format!("{name} is serving again, process {}\n", process.id()));
                 }
             }
             Event::Ended(at) => {
@@ -108,10 +152,8 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
                         let what = format!("{name} cannot start ({status}); see {}", log.display());
                         return Err(io::Error::other(what));
                     }
-                    print(&format!(
-                        "{name} exited ({status}); restarting it in {} s\n",
-                        RESTART_DELAY.as_secs()
-                    ));
+                    let delay_s = RESTART_DELAY.as_secs();
+                    print(&format!("{name} exited ({status}); restarting it in {delay_s} s\n"));
                     let events = events.clone();
                     thread::spawn(move || {
                         thread::sleep(RESTART_DELAY);
@@ -150,15 +192,6 @@ fn choose_ports(options: &Options) -> io::Result<Vec<Ports>> {
     Ok(ports)
 }
 
-/// The value of `--initial-cluster`.
-fn initial_cluster(ports: &[Ports]) -> String {
-    let mut members = Vec::new();
-    for (index, Ports { peer, .. }) in ports.iter().enumerate() {
-        members.push(format!("m{}=http://localhost:{peer}", index + 1));
-    }
-    members.join(",")
-}
-
 /// Returns `port`, or another free port if it is in use.
 fn free(port: u16) -> io::Result<u16> {
     let listener = TcpListener::bind(("127.0.0.1", port));
@@ -177,16 +210,11 @@ fn log(path: &Path, name: &str) -> PathBuf {
     path.join(format!("{name}.log"))
 }
 
-fn start(
-    path: &Path,
-    at: usize,
-    ports: Ports,
-    cluster: &str,
-    events: &Sender<Event>,
-) -> io::Result<Member> {
+fn start(cluster: &Cluster<'_>, at: usize, events: &Sender<Event>) -> io::Result<Member> {
+    let path = cluster.path;
     let name = format!("m{}", at + 1);
-    let client_url = format!("http://localhost:{}", ports.client);
-    let peer_url = format!("http://localhost:{}", ports.peer);
+    let client_url = cluster.url(cluster.ports[at].client);
+    let peer_url = cluster.url(cluster.ports[at].peer);
     let mut command = Command::new(std::env::current_exe()?);
     for (variable, _) in std::env::vars_os() {
         let text = variable.to_string_lossy();
@@ -204,8 +232,11 @@ fn start(
         "--initial-advertise-peer-urls",
         &peer_url,
         "--initial-cluster",
-        cluster,
+        &cluster.initial_cluster(),
     ]);
+    if let Some(secrets) = &cluster.secrets {
+        secrets.add_flags(&mut command);
+    }
     // Use a separate process group, so that Ctrl-C reaches only this process, which then stops the
     // members.
     command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -226,7 +257,7 @@ fn start(
         let _ = events.send(Event::Ended(at));
     };
     thread::Builder::new().name(name.clone()).spawn(follow)?;
-    Ok(Member { name, client: ports.client, process })
+    Ok(Member { name, process })
 }
 
 fn signal_all(members: &mut [Member], signal: Signal) {
@@ -238,18 +269,20 @@ fn signal_all(members: &mut [Member], signal: Signal) {
     }
 }
 
-fn greeting(members: &[Member], path: &Path, is_persistent: bool) -> String {
+fn greeting(cluster: &Cluster<'_>, members: &[Member]) -> String {
     let mut text = format!("cored {VERSION}: a cluster of {}, for development\n\n", members.len());
-    for Member { name, client, process, .. } in members {
-        let url = format!("http://localhost:{client}");
+    let urls = cluster.client_urls();
+    for (Member { name, process }, url) in members.iter().zip(&urls) {
         text += &format!("  {name}    {url:<24} process {}\n", process.id());
     }
-    let fate = if is_persistent { "" } else { ", removed on exit" };
-    text += &format!("  data  {}{fate}\n\n", path.display());
-    let endpoints = members.iter().map(|member| format!("localhost:{}", member.client));
-    let endpoints = endpoints.collect::<Vec<_>>().join(",");
-    text += &format!("  export ETCDCTL_ENDPOINTS={endpoints}\n\n");
-    text += "  Each member's URL shows the web UI in a browser.\n\n";
+    let fate = if cluster.is_persistent { "" } else { ", removed on exit" };
+    text += &format!("  data  {}{fate}\n\n", cluster.path.display());
+    let endpoints = urls.join(",").replace("http://", "");
+    text += &format!("  export ETCDCTL_ENDPOINTS={endpoints}\n");
+    match &cluster.secrets {
+        Some(secrets) => text += &secrets.instructions(),
+        None => text += "\n  Each member's URL shows the web UI in a browser.\n\n",
+    }
     text + "ready to serve client requests; killed members are restarted, Ctrl-C stops all\n"
 }
 
