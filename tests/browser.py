@@ -33,7 +33,7 @@ def until(condition, what, found=lambda: ""):
 class Browser:
     """A browser with one tab. It exits at the end of the `with` block."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, environment=None):
         (their_in, our_out), (our_in, their_out) = os.pipe(), os.pipe()
         flags = ["--headless", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars", "--remote-debugging-pipe"]
         # It must not contact its makers.
@@ -45,7 +45,7 @@ class Browser:
         with open(self.log, "w", encoding="utf-8") as log:
             self.process = subprocess.Popen(
                 ["bash", "-c", command, f"{directory}/browser", BINARY, *flags],
-                pass_fds=(their_in, their_out), stdout=log, stderr=log,
+                pass_fds=(their_in, their_out), stdout=log, stderr=log, env=environment,
             )  # fmt: skip
         os.close(their_in)
         os.close(their_out)

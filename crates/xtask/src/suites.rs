@@ -86,6 +86,9 @@ const YAML: Need = Need {
     steps: &["python3 -c 'import yaml' || python3 -m pip install --user pyyaml"],
 };
 const CHROMIUM: Need = Need { name: "chromium", steps: &["debian chromium chromium"] };
+const CERTUTIL: Need = Need { name: "certutil", steps: &["debian certutil libnss3-tools"] };
+const SERVICES: Need =
+    Need { name: "nginx-and-prometheus", steps: &["unpack_debian services nginx prometheus"] };
 const CURL: Need = Need { name: "curl", steps: &["debian curl curl"] };
 const CXX: Need = Need { name: "c++", steps: &["debian c++ g++"] };
 const IP: Need = Need { name: "ip", steps: &["debian ip iproute2"] };
@@ -329,9 +332,12 @@ pub const SUITES: &[Suite] = &[
         name: "tutorials",
         about: "the commands in the documentation",
         mode: Mode::Foreground,
-        needs: &[RELEASE, LOADGEN, ETCD, IP],
-        steps: &["for page in docs/{recipes,security,tenants,archive,migration}.md perf/README.md
-            do tests/readme.py target/release $page; done"],
+        needs: &[ROOT, RELEASE, LOADGEN, ETCD, IP, CURL, SYSTEMD, CHROMIUM, CERTUTIL, SERVICES],
+        steps: &[
+            "for page in docs/{recipes,security,tenants,archive,migration}.md perf/README.md
+            do tests/readme.py target/release $page; done",
+            "SERVICES=$CACHED/services tests/production.py target/release",
+        ],
     },
     Suite {
         name: "kubernetes-storage",
