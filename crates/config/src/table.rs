@@ -118,14 +118,14 @@ pub const FLAGS: &[Flag] = &[
         "max-concurrent-streams",
         "4294967295",
         Form::Count,
-        "Maximum concurrent streams per client connection (0 for no limit).",
+        "Maximum concurrent streams per client connection, within the member's memory (0 for no other limit).",
     ),
     etcd(
         MEMBER,
         "grpc-keepalive-min-time",
         "5s",
         Form::Duration,
-        "Minimum interval between client pings (two hours with no open calls). Clients that ping more often are disconnected.",
+        "Minimum interval between client pings (two hours with no open calls). Clients that ping more\noften are disconnected, except on a TLS port that also serves HTTP.",
     ),
     etcd(
         MEMBER,
@@ -574,7 +574,7 @@ pub const FLAGS: &[Flag] = &[
     no_effect("raft-read-timeout", "5s", Form::Duration, FIXED),
     no_effect("raft-write-timeout", "5s", Form::Duration, FIXED),
     no_effect("snapshot-catchup-entries", "5000", Form::Count, FIXED),
-    no_effect("max-learners", "1", Form::Number, FIXED),
+    no_effect("max-learners", "1", Form::Number, "A cluster can have one learner."),
     no_effect("downgrade-check-time", "5s", Form::Duration, FIXED),
     no_effect(
         "snapshot-count",

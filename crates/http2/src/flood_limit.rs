@@ -81,7 +81,8 @@ impl FloodLimit {
         self.units = UNITS_MAX.min(self.units + units);
     }
 
-    /// Records a ping. Fails after too many early ones, or too many that follow no response.
+    /// Records a ping. Fails after too many early ones, or too many that follow no response. If
+    /// `interval_min` is zero, no ping is early.
     pub(crate) fn ping(
         &mut self,
         interval_min: Duration,
@@ -91,6 +92,9 @@ impl FloodLimit {
         if std::mem::take(&mut self.has_sent) {
             self.early_pings = 0;
             return Ok(());
+        }
+        if interval_min.is_zero() {
+            return self.spend(1);
         }
         let interval = if is_idle { IDLE_PING_INTERVAL } else { interval_min };
         let elapsed = self.now.zip(last).map(|(now, last)| now - last);

@@ -98,6 +98,13 @@ impl Wire {
         origin: &ConnectionInfo,
         resumed: Option<Box<MovedConnection>>,
     ) -> Rc<Wire> {
+        // On a TLS port that also serves HTTP, etcd uses Go's HTTP/2 server, which has no ping policy.
+        // A client that pings an idle connection works there, so it must not be disconnected here.
+        let ping_interval_min = if origin.is_secure && origin.offer == Protocols::All {
+            Duration::ZERO
+        } else {
+            front.config.limits.ping_interval_min
+        };
         let limits = PeerLimits {
             streams_max: front.config.limits.streams_max,
             head_bytes_max: HEAD_BYTES_MAX,
@@ -108,7 +115,7 @@ impl Wire {
                 .min(STREAM_BYTES_MAX / 2),
             stream_bytes_max: STREAM_BYTES_MAX,
             connection_bytes_max: CONNECTION_BYTES_MAX,
-            ping_interval_min: front.config.limits.ping_interval_min,
+            ping_interval_min,
         };
         let streaming = StreamingCalls::default();
         let mut connection = match resumed {

@@ -39,7 +39,8 @@ pub struct PeerLimits {
     pub stream_bytes_max: u32,
     /// Receive window of the connection.
     pub connection_bytes_max: u32,
-    /// Minimum interval between client pings. A longer one applies while no stream is open.
+    /// Minimum interval between client pings. A longer one applies while no stream is open. Zero
+    /// disables both, so that only the flood limit applies.
     pub ping_interval_min: Duration,
 }
 
