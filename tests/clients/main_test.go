@@ -27,7 +27,7 @@ import (
 var (
 	// endpoint is host:port of the server under test.
 	endpoint string
-	// onCored is set if the server is cored, which must differ from etcd in one test.
+	// onCored is set if the server is cored, which must differ from etcd in a few tests.
 	onCored bool
 	client  *clientv3.Client
 	conn    *grpc.ClientConn
