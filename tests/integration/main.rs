@@ -57,6 +57,7 @@ mod standby_faults;
 mod standby_history;
 mod standby_takeover;
 mod start_stop;
+mod status;
 mod ten_years;
 mod tenants;
 mod terms;

@@ -17,6 +17,8 @@ pub struct Sample {
     pub peers: BTreeMap<String, BTreeMap<String, f64>>,
     /// The IDs of the members to which it is connected. etcd has only this.
     connected: Vec<String>,
+    /// The bytes that it has received from each member, by that member's ID.
+    received_bytes: BTreeMap<String, f64>,
     /// A standby's state.
     pub standby: Option<String>,
     /// All metrics without labels.
@@ -47,6 +49,9 @@ impl Sample {
                         peer.insert("sent_bytes_total".to_owned(), value);
                     }
                 }
+                "etcd_network_peer_received_bytes_total" => {
+                    sample.received_bytes.insert(owned("From"), value);
+                }
                 "etcd_network_active_peers" if value > 0.0 => {
                     sample.connected.push(owned("Remote"))
                 }
@@ -61,12 +66,23 @@ impl Sample {
         sample
     }
 
-    /// Whether this member has just heard from the one with this hexadecimal ID.
+    /// Whether this member has recently heard from the one with this hexadecimal ID. That one may have
+    /// stopped since, so only [`Sample::has_heard_since`] shows that it is running.
     pub fn hears(&self, id: &str) -> bool {
         match self.peers.get(id).and_then(|it| it.get("silent_seconds")) {
             Some(silent_s) => *silent_s < SILENT_S,
-            None => self.connected.iter().any(|it| it == id),
+            None => self.is_connected(id),
         }
+    }
+
+    pub fn is_connected(&self, id: &str) -> bool {
+        self.connected.iter().any(|it| it == id)
+    }
+
+    /// Whether this member has received anything from the one with this ID after the sample `before`.
+    pub fn has_heard_since(&self, before: &Sample, id: &str) -> bool {
+        let bytes = |sample: &Sample| sample.received_bytes.get(id).copied().unwrap_or_default();
+        bytes(self) > bytes(before)
     }
 
     /// Returns an unlabelled metric, or `None` if the server lacks it.

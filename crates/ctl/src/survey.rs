@@ -47,7 +47,7 @@ impl fmt::Display for ProbeResult {
             Seen::Down(down) => write!(f, "{url} {down}"),
             Seen::OnlyToPeers => write!(
                 f,
-                "{url} responds, so that member runs, but its client port is blocked or has another URL"
+                "{url} responds, so that member may be running while its client port is blocked or has another URL"
             ),
             Seen::Unrelated => write!(f, "{url} belongs to another service"),
         }

@@ -4,8 +4,9 @@ use clap::Args;
 use cored_proto::etcdserverpb::StatusResponse;
 use serde_json::{Value, json};
 
+use super::collect::{ClusterReport, Depth, MemberReport, collect, links};
+use super::machine;
 use super::verdict::{Facts, Verdict, verdict};
-use super::{Depth, MemberReport, collect, links, machine};
 use crate::client::{Client, ClusterIdentity, Response as _};
 use crate::failure::Failure;
 use crate::flags::Context;
@@ -30,11 +31,12 @@ impl Status {
             // A member that is silent delays each step.
             settings.command_timeout = settings.dial_timeout;
         }
-        let (members, found) = collect(&Client::new(settings), Depth::Current).await;
+        let ClusterReport { members, found, failed_endpoints } =
+            collect(&Client::new(settings), Depth::Current).await;
         check_one_cluster(&found)?;
         let facts: Vec<Facts> = found.iter().map(|found| found.facts.clone()).collect();
         let Verdict { lines, do_writes_fail } =
-            verdict(&facts, &links(&facts, &members), &[], machine::seconds());
+            verdict(&facts, &failed_endpoints, &links(&facts, &members), &[], machine::seconds());
 
         let headers = found.iter().filter_map(|it| it.status.as_ref()?.header);
         let latest = headers.max_by_key(|header| header.revision);

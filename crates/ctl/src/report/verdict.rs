@@ -1,5 +1,7 @@
 //! Describes a cluster's problems in plain language, the most urgent first. The members report their
-//! own [conditions](cored_conditions). This adds only what takes several members' views.
+//! own [conditions](cored_conditions). This adds what takes several members' views, and says so if a
+//! member could not be asked. "Nothing stands out" therefore means that every member has responded,
+//! and that every voter has just served a linearizable read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,13 +32,20 @@ pub struct Facts {
     pub release: String,
     /// In hexadecimal.
     pub id: String,
+    pub is_learner: bool,
+    /// Whether only an outdated membership has it: a quorum has confirmed one without it.
+    pub is_removed: bool,
+    /// Whether its endpoint has just served a linearizable read.
+    pub is_serving: bool,
     /// Why it cannot be asked.
     pub down: Option<Down>,
     /// Whether it responds at its peer URL nevertheless.
     pub responds_to_peers: bool,
-    /// Two consecutive metric samples.
+    /// Two consecutive metric samples, both from after all members were tried.
     pub samples: Option<(Sample, Sample)>,
     pub conditions: Vec<Condition>,
+    /// Whether it is a cored that has not returned its conditions.
+    pub lacks_conditions: bool,
 }
 
 /// A condition, as a member has reported it. A later release may have further kinds.
@@ -79,11 +88,11 @@ impl Condition {
 }
 
 impl Facts {
-    fn sample(&self) -> Option<&Sample> {
+    pub fn sample(&self) -> Option<&Sample> {
         self.samples.as_ref().map(|(_, now)| now)
     }
 
-    fn get(&self, name: &str) -> f64 {
+    pub fn get(&self, name: &str) -> f64 {
         self.samples.as_ref().and_then(|(_, now)| now.get(name)).unwrap_or_default()
     }
 }
@@ -95,7 +104,13 @@ pub struct Verdict {
 }
 
 /// `slow` is sorted slowest first, and `now` is in Unix seconds.
-pub fn verdict(members: &[Facts], links: &Links<'_>, slow: &[Value], now: u64) -> Verdict {
+pub fn verdict(
+    members: &[Facts],
+    failed_endpoints: &[String],
+    links: &Links<'_>,
+    slow: &[Value],
+    now: u64,
+) -> Verdict {
     let conditions = || members.iter().flat_map(|member| &member.conditions);
     let texts = |is_selected: fn(&Condition) -> bool| {
         conditions().filter(move |it| is_selected(it)).map(|it| it.text.clone())
@@ -113,6 +128,12 @@ pub fn verdict(members: &[Facts], links: &Links<'_>, slow: &[Value], now: u64) -
         found.extend(links.faults());
     }
     found.extend(texts(|it| it.is_symptom));
+    found.extend(responding.iter().filter_map(|member| unexplained(member)));
+    // Otherwise these are probably other names for the members that are down.
+    if members.iter().all(|it| it.down.is_none()) {
+        let line = |endpoint| format!("{endpoint} did not respond as a member. Check --endpoints.");
+        found.extend(failed_endpoints.iter().map(line));
+    }
     found.extend(texts(|it| it.is_warning));
     found.extend(backup.iter().filter(|(is_recent, _)| !is_recent).map(|(_, line)| line.clone()));
     found.extend(behind(&responding));
@@ -129,54 +150,62 @@ pub fn verdict(members: &[Facts], links: &Links<'_>, slow: &[Value], now: u64) -
     found.retain(|line| seen.insert(line.clone()));
     let has_leader = |it: &&Facts| it.get("etcd_server_has_leader") > 0.0;
     let is_leaderless = !responding.is_empty() && !responding.iter().any(has_leader);
-    let is_silent = members.iter().all(|it| it.down.is_some());
+    // A learner serves no linearizable reads even in a healthy cluster.
+    let may_serve = |it: &Facts| it.is_serving || it.is_learner && it.down.is_none();
     // A follower's trouble does not stop the cluster.
     let fails = |member: &Facts| member.conditions.iter().any(|it| it.fails_writes);
     let has_healthy_leader =
         members.iter().any(|it| it.get("etcd_server_is_leader") > 0.0 && !fails(it));
-    let do_writes_fail =
-        is_silent || is_leaderless || !has_healthy_leader && members.iter().any(fails);
+    let do_writes_fail = !members.iter().any(may_serve)
+        || is_leaderless
+        || !has_healthy_leader && members.iter().any(fails);
     Verdict { lines: found, do_writes_fail }
 }
 
 /// Reports the members that cannot be asked. It advises a change only if the others agree.
 fn silent(members: &[Facts]) -> Vec<String> {
-    let witnesses: Vec<_> =
-        members.iter().filter_map(|it| Some((&it.name, it.sample()?))).collect();
     let has_leader = members.iter().any(|it| it.get("etcd_server_has_leader") > 0.0);
     let mut found = Vec::new();
     let mut lost = 0;
     // A member that is starting serves no calls, but says so itself.
     let is_starting = |member: &&Facts| member.conditions.iter().any(|it| it.is(Kind::Starting));
     for member in members.iter().filter(|it| !is_starting(it)) {
-        let Facts { name, endpoint, id, down, responds_to_peers, samples, .. } = member;
-        let witness = witnesses.iter().find(|(_, sample)| sample.hears(id));
+        let Facts { name, endpoint, id, down, samples, .. } = member;
+        let hears = |it: &&Facts| {
+            it.samples.as_ref().is_some_and(|(before, now)| now.has_heard_since(before, id))
+        };
         found.extend(match down {
-            _ if endpoint.is_empty() && down.is_some() && has_leader => Some(format!("{name} was added, but has not started yet.")),
-            // Without a leader it may serve no call, and its conditions say why.
+            _ if member.is_removed => Some(format!("{name} is no longer a member, but one of the endpoints has an outdated membership with it.")),
+            _ if endpoint.is_empty() && down.is_some() && has_leader => Some(format!("{name} was added, but has not joined yet. Start it, or see its log.")),
+            // Without a leader it may serve no call. Its conditions say why, or else `unexplained` does.
             None | Some(Down::Silent { .. }) if samples.is_some() => None,
             None => Some(format!("{name} has no metrics at {endpoint}, so little is known about it.")),
             Some(Down::Silent { why, .. }) => {
-                let advice = if let Some((other, _)) = witness {
-                    format!("It is running, because {other} hears it. Check its client URL and the firewall.")
-                } else if *responds_to_peers {
-                    "It is running, because its peer port responds. Check its client URL and the firewall.".to_owned()
+                let advice = if let Some(other) = members.iter().find(hears) {
+                    format!("It is running, because {} hears it. Check its client URL and the firewall.", other.name)
+                } else if member.responds_to_peers {
+                    // A proxy or another member may respond at that address.
+                    "It may be running, because something responds at its peer URL. Check its process, its client URL and the firewall.".to_owned()
                 } else if has_leader && name == endpoint {
                     // The membership could not be read, so its name is unknown.
                     "Check its process and its network.".to_owned()
                 } else if has_leader {
                     format!("Check its process and its network. If it is lost: `coredctl member replace {name}`.")
                 } else {
-                    lost += 1;
+                    lost += usize::from(!member.is_learner);
                     "Check the endpoint, its process and its network.".to_owned()
                 };
-                Some(format!("{name} is not responding at {endpoint}: {why}. {advice}"))
+                Some(if endpoint.is_empty() {
+                    format!("{name} cannot be asked, because {why}. {advice}")
+                } else {
+                    format!("{name} is not responding at {endpoint}: {why}. {advice}")
+                })
             }
             Some(down) => Some(format!("{name} at {endpoint} {down}. Check --user and the TLS flags.")),
         });
     }
-    if !witnesses.is_empty() && lost * 2 >= members.len() {
-        let all = members.len();
+    let all = members.iter().filter(|it| !it.is_learner).count();
+    if members.iter().any(|it| it.samples.is_some()) && lost > 0 && lost * 2 >= all {
         let line = format!(
             "Only {} of {all} members are responding, and writes need a majority. Start the others. If they \
              are lost: `coredctl recover`.",
@@ -185,6 +214,28 @@ fn silent(members: &[Facts]) -> Vec<String> {
         found.insert(0, line);
     }
     found
+}
+
+/// Reports what the conditions of a member that responds leave out. A member lists a start or an
+/// election only once it has lasted a few seconds, so an empty list does not show that it serves.
+fn unexplained(member: &Facts) -> Option<String> {
+    let name = &member.name;
+    let is_rejected = matches!(member.down, Some(Down::Rejected(..)));
+    if is_rejected || member.conditions.iter().any(|it| it.fails_writes) {
+        return None;
+    }
+    // A member that is starting does not know its ID yet.
+    Some(if !member.is_serving && member.sample()?.id.is_empty() {
+        format!("{name} is starting, and serves no requests yet.")
+    } else if member.get("etcd_server_has_leader") == 0.0 {
+        format!("{name} has no leader at the moment. If that lasts, it reports the cause.")
+    } else if !member.is_serving && !member.is_learner {
+        format!("{name} did not serve a linearizable read in time, and reports no cause yet.")
+    } else if member.lacks_conditions {
+        format!("{name} did not return its conditions, so little is known about it.")
+    } else {
+        return None;
+    })
 }
 
 /// A number of seconds, in the largest unit that keeps it readable.
@@ -228,7 +279,8 @@ fn backup(members: &[&Facts], now: u64) -> Option<(bool, String)> {
 fn behind(members: &[&Facts]) -> Vec<String> {
     let revision = |member: &Facts| member.get("etcd_debugging_mvcc_current_revision");
     let latest = members.iter().map(|it| revision(it)).fold(0.0, f64::max);
-    let lag = |member: &&&Facts| latest - revision(member) >= LAG_MAX;
+    // A member that is starting reports no revision.
+    let lag = |member: &&&Facts| revision(member) > 0.0 && latest - revision(member) >= LAG_MAX;
     let line = |member: &&Facts| {
         format!(
             "{} is {} revisions behind the most up-to-date member.",
@@ -281,6 +333,7 @@ mod tests {
         Facts {
             name: name.to_owned(),
             release: "etcd 3.7.3".to_owned(),
+            is_serving: true,
             samples: Some(samples.into()),
             conditions: conditions.iter().map(Condition::from_json).collect(),
             ..Facts::default()
@@ -294,15 +347,12 @@ mod tests {
             json!({"cause": "waits", "next": "Wait.", "is_symptom": true, "writes_fail": true});
         let fenced = json!({"cause": "fenced", "next": "Move.", "writes_fail": true});
         let warned = [member("a", "", std::slice::from_ref(&slow))];
-        assert!(!verdict(&warned, &no_links(), &[], 0).do_writes_fail);
+        assert!(!verdict(&warned, &[], &no_links(), &[], 0).do_writes_fail);
         let members = [member("a", "", &[slow, fenced.clone()]), member("b", "", &[waits, fenced])];
-        let found = verdict(&members, &no_links(), &[], 0);
+        let found = verdict(&members, &[], &no_links(), &[], 0);
         assert_eq!(found.lines, ["fenced. Move.", "waits. Wait.", "slow. Look."]);
         assert!(found.do_writes_fail);
-        assert_eq!(
-            verdict(&[member("a", "", &[])], &no_links(), &[], 0).lines,
-            ["Nothing stands out."]
-        );
+        assert_eq!(findings(&[member("a", "", &[])]), ["Nothing stands out."]);
     }
 
     #[test]
@@ -315,7 +365,69 @@ mod tests {
         };
         assert!(advice("b", "b:2379").ends_with("`coredctl member replace b`."));
         assert!(advice("b:2379", "b:2379").ends_with("Check its process and its network."));
-        assert_eq!(advice("b", ""), "b was added, but has not started yet.");
+        assert_eq!(
+            advice("b", ""),
+            "b was added, but has not joined yet. Start it, or see its log."
+        );
+    }
+
+    fn findings(members: &[Facts]) -> Vec<String> {
+        verdict(members, &[], &no_links(), &[], 0).lines
+    }
+
+    #[test]
+    fn a_member_is_running_only_if_it_is_heard_after_it_has_failed_to_respond() {
+        let advice = |received_bytes: [u32; 2], responds_to_peers| {
+            let samples = received_bytes.map(|bytes| {
+                Sample::parse(&format!(
+                    "etcd_server_has_leader 1\ncored_peer_silent_seconds{{member=\"b\"}} 0.1\n\
+                     etcd_network_peer_received_bytes_total{{From=\"b\"}} {bytes}"
+                ))
+            });
+            let witness = Facts { samples: Some(samples.into()), ..member("a", "", &[]) };
+            let down = Facts {
+                id: "b".to_owned(),
+                endpoint: "b:2379".to_owned(),
+                down: Some(Down::Silent { why: "refused".to_owned(), is_closed: true }),
+                responds_to_peers,
+                ..Facts::default()
+            };
+            silent(&[witness, down]).concat()
+        };
+        assert!(advice([5, 9], false).contains("It is running, because a hears it"));
+        assert!(advice([5, 5], false).contains("Check its process"));
+        assert!(advice([5, 5], true).contains("It may be running"));
+    }
+
+    #[test]
+    fn nothing_stands_out_only_if_all_members_serve_and_have_reported() {
+        let healthy = member("a", "etcd_server_id{server_id=\"a\"} 1", &[]);
+        let not_serving = [Facts { is_serving: false, ..healthy.clone() }];
+        assert!(findings(&not_serving)[0].starts_with("a did not serve a linearizable read"));
+        assert!(verdict(&not_serving, &[], &no_links(), &[], 0).do_writes_fail);
+        let learner = Facts { is_learner: true, is_serving: false, ..healthy.clone() };
+        assert_eq!(findings(&[learner]), ["Nothing stands out."]);
+        let leaderless = member("a", "etcd_server_has_leader 0", &[]);
+        assert!(findings(&[leaderless])[0].starts_with("a has no leader"));
+        let unread = Facts { lacks_conditions: true, ..healthy.clone() };
+        assert!(findings(&[unread])[0].starts_with("a did not return its conditions"));
+        let found = verdict(&[healthy], &["x:1".to_owned()], &no_links(), &[], 0);
+        assert_eq!(found.lines, ["x:1 did not respond as a member. Check --endpoints."]);
+    }
+
+    #[test]
+    fn a_member_that_is_starting_has_no_known_lag() {
+        let starting = Facts { is_serving: false, ..member("b", "etcd_server_has_leader 0", &[]) };
+        let members = [member("a", "etcd_debugging_mvcc_current_revision 9000", &[]), starting];
+        assert_eq!(findings(&members), ["b is starting, and serves no requests yet."]);
+    }
+
+    #[test]
+    fn a_removed_member_is_not_advised_to_be_replaced() {
+        let down = Some(Down::Silent { why: "timeout".to_owned(), is_closed: false });
+        let removed = Facts { name: "b".to_owned(), is_removed: true, down, ..Facts::default() };
+        let found = findings(&[member("a", "", &[]), removed]);
+        assert!(found.len() == 1 && found[0].starts_with("b is no longer a member"), "{found:?}");
     }
 
     #[test]
@@ -339,6 +451,6 @@ process_start_time_seconds 1\ncored_backup_last_timestamp_seconds 740800\n";
             "Members run different releases: a etcd 3.7.3, b cored 0.2.0.",
             "In the last hour, requests took up to 2.50 s. They waited longest for: disk.",
         ];
-        assert_eq!(verdict(&members, &no_links(), &slow, 1_000_000).lines, expected);
+        assert_eq!(verdict(&members, &[], &no_links(), &slow, 1_000_000).lines, expected);
     }
 }
