@@ -15,11 +15,13 @@ pub(super) struct LogWrites {
     timer: Option<Timer>,
     /// The log's counters as last seen.
     seen: Stats,
+    /// The latency of the writes before the one with this number is not recorded.
+    first_timed: u64,
 }
 
 impl LogWrites {
     pub(super) fn new(stats: &Stats, disk: Option<&'static DiskPacer>) -> LogWrites {
-        LogWrites { pacer: LogPacer::new(disk), timer: None, seen: *stats }
+        LogWrites { pacer: LogPacer::new(disk), timer: None, seen: *stats, first_timed: 0 }
     }
 
     /// Returns whether the log's records have waited for `--disk-iops`, and not for the disk, since
@@ -69,14 +71,21 @@ impl LogWrites {
         has_finished
     }
 
+    /// Called after a pause of this core. Nobody knows when the writes in flight have completed.
+    pub(super) fn discard_latencies(&mut self) {
+        self.first_timed = self.seen.groups_started;
+    }
+
     fn count(&mut self, stats: &Stats, metrics: &CoreMetrics, now: Instant) {
         let started = stats.groups_started - self.seen.groups_started;
         for _ in 0..started {
             self.pacer
                 .write_started((stats.bytes_started - self.seen.bytes_started) / started, now);
         }
-        for _ in self.seen.groups_finished..stats.groups_finished {
-            if let Some(took) = self.pacer.write_finished(now) {
+        for number in self.seen.groups_finished..stats.groups_finished {
+            if let Some(took) = self.pacer.write_finished(now)
+                && number >= self.first_timed
+            {
                 metrics.durations.wal_fsync.observe(took);
                 metrics.durations.wal_fsync_fine.observe(took);
             }
@@ -116,5 +125,16 @@ mod tests {
         }
         assert_eq!(metrics.durations.wal_fsync.count(), 4);
         assert_eq!(writes.pacer.write_finished(Instant::now()), None);
+    }
+
+    #[test]
+    fn a_write_that_spans_a_pause_is_not_timed() {
+        let mut writes = LogWrites::new(&Stats::default(), None);
+        let metrics = CoreMetrics::default();
+        writes.count(&Stats { groups_started: 1, ..Stats::default() }, &metrics, Instant::now());
+        writes.discard_latencies();
+        let stats = Stats { groups_started: 2, groups_finished: 2, ..Stats::default() };
+        writes.count(&stats, &metrics, Instant::now());
+        assert_eq!(metrics.durations.wal_fsync.count(), 1);
     }
 }

@@ -20,7 +20,6 @@ pub(crate) fn metrics(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn
         let leader = shared.order.leader();
         let facts = Facts {
             member_id: shared.identity.member,
-            now_ms: shared.clock.now_ms(),
             leader: leader.id(),
             leader_changes: leader.changes(),
             revision: shared.order.watermark().0,

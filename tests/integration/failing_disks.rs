@@ -7,6 +7,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use cored_engine::checkpoint_format::Manifest;
 use cored_proto::etcdserverpb as pb;
@@ -108,6 +109,42 @@ fn a_stalled_disk_is_detected_despite_a_limit() {
     let mut cluster = Cluster::start_many(3, |_| vec!["--disk-iops=500".to_owned()]);
     let disk = restart_with_failing_disk(&mut cluster, 0);
     check_stalled_leader(&cluster, || disk.set(Health::Stalled), || disk.set(Health::Healthy));
+}
+
+#[test]
+fn a_pause_of_the_process_is_no_stall_of_the_disk() {
+    // The pause is longer than any real write on a busy machine, and than the timeout for a stall.
+    const PAUSE: Duration = Duration::from_secs(9);
+    let place = common::ServerSetup::new();
+    let data = place.data();
+    let mut disk = None;
+    let server = common::Server::start_in(place, |command| {
+        disk = Some(Disk::of(command.arg("--election-timeout=8000"), &data));
+    });
+    let disk = disk.expect("just created");
+    let metrics = || server.http().request("GET", "/metrics", b"").expect("a response").text();
+    let value = |page: &str, name: &str| -> f64 {
+        page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
+    };
+    disk.set(Health::Stalled);
+    std::thread::scope(|scope| {
+        scope.spawn(|| server.put("key", "value"));
+        wait_until("a write is in flight", || {
+            value(&metrics(), "cored_wal_unfinished_write_seconds") > 0.0
+        });
+        server.process.signal(libc::SIGSTOP);
+        hold_fault(PAUSE);
+        server.process.signal(libc::SIGCONT);
+        // The write is still in flight, so every detector gets to see it.
+        hold_fault(Duration::from_millis(600));
+        disk.set(Health::Healthy);
+    });
+    let page = metrics();
+    let quick = value(&page, "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"8.192\"}");
+    let all = value(&page, "etcd_disk_wal_fsync_duration_seconds_count");
+    assert_eq!(quick, all);
+    let log = server.process.output.text();
+    assert!(!log.contains("_stalled"), "{log}");
 }
 
 #[test]

@@ -16,9 +16,6 @@ use crate::list::Finding;
 /// Commits have stalled after this many election timeouts. Any single fault is repaired earlier.
 const STALLED_ELECTIONS: u64 = 3;
 
-/// A longer time between two looks is a pause of this process, and no stall.
-const LOOK_INTERVAL_MS_MAX: u64 = 1000;
-
 /// Derives conditions from the [`Health`] of lane 0's core.
 #[derive(Debug, Default)]
 pub struct EngineConditions {
@@ -57,7 +54,7 @@ impl EngineConditions {
                 format!("{own} has not caught up with the leader yet"),
             ));
         }
-        let passed_ms = now_ms.saturating_sub(self.looked_ms).min(LOOK_INTERVAL_MS_MAX);
+        let passed_ms = now_ms.saturating_sub(self.looked_ms);
         if self.is_behind(health, passed_ms) {
             let cause =
                 format!("{own} hears the leader, but does not get or apply its writes in time");
@@ -90,6 +87,11 @@ impl EngineConditions {
             found.push(Finding::new(Kind::MemoryFull, format!("{own}'s memory is full: {reason}")));
         }
         found
+    }
+
+    /// Called when the process has not run for `pause_ms` since the last look. That is no stall.
+    pub fn skip_pause(&mut self, pause_ms: u64) {
+        self.looked_ms += pause_ms;
     }
 
     /// Whether this follower takes so long to reach the leader's watermark that requests time out.
@@ -307,9 +309,11 @@ mod tests {
     fn commits_stall_while_the_watermark_does_not_move_but_not_by_a_pause() {
         let waiting = Health { awaited_watermark: Some(Position::default()), ..leader_of(3) };
         let mut conditions = EngineConditions::default();
+        assert_eq!(conditions.find(&waiting, &BTreeSet::new(), 0), []);
+        conditions.skip_pause(59_000);
         let mut count = |health, now_ms| conditions.find(health, &BTreeSet::new(), now_ms).len();
-        let counts = [0, 60_000, 61_000, 62_000].map(|now_ms| count(&waiting, now_ms));
-        assert_eq!(counts, [0, 0, 0, 1]);
+        let counts = [60_000, 61_000, 62_000].map(|now_ms| count(&waiting, now_ms));
+        assert_eq!(counts, [0, 0, 1]);
         let idle = leader_of(3);
         assert_eq!(count(&idle, 62_100), 0);
     }

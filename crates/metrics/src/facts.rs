@@ -31,8 +31,6 @@ pub struct ConditionState {
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
     pub member_id: u64,
-    /// Milliseconds since startup.
-    pub now_ms: u64,
     pub leader: Option<u64>,
     pub leader_changes: u64,
     pub revision: i64,

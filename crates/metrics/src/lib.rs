@@ -24,7 +24,6 @@ mod table;
 mod text;
 pub mod waits;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -130,14 +129,6 @@ impl CoreMetrics {
         let is_learner = members.iter().any(|member| member.id == own_id && member.is_learner);
         self.is_learner.set(is_learner.into());
     }
-}
-
-/// Age of the oldest unfinished WAL write in milliseconds, or 0 if none. `now_ms` is relative to
-/// startup.
-pub fn unfinished_write_ms(cores: &[Arc<CoreMetrics>], now_ms: u64) -> u64 {
-    let since = cores.iter().map(|core| core.wal_unfinished_since_ms.get());
-    let oldest_ms = since.filter(|since_ms| *since_ms > 0).min();
-    oldest_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
 }
 
 #[cfg(test)]

@@ -222,6 +222,14 @@ impl Link {
         }
     }
 
+    /// Takes a pause of this core off the peer's silence, and off the time that the link was stalled
+    /// or saturated.
+    pub(super) fn skip_pause(&mut self, pause_ms: u64) {
+        let now_ms = now_ms();
+        self.heard_ms = now_ms.min(self.heard_ms + pause_ms);
+        self.ticked_ms = now_ms.min(self.ticked_ms + pause_ms);
+    }
+
     /// Sends a ping if one is due. Its number is its send time.
     pub(super) fn ping(&mut self) {
         let is_due = self.ticked_ms >= self.pinged_ms + PING_INTERVAL_MS;
@@ -252,7 +260,8 @@ impl Link {
         self.counts.round_trip_us.set(self.round_trips_us.into_iter().fold(took_us, u64::min));
     }
 
-    /// The time since the peer's last ping or pong, or else since this link was created.
+    /// The time since the peer's last ping or pong, or else since this link was created. Pauses of
+    /// this core do not count.
     pub(super) fn silent_ms(&self) -> u64 {
         now_ms() - self.heard_ms
     }

@@ -110,6 +110,11 @@ impl Links {
         self.setup.as_ref().map_or(0, |setup| setup.list.foreign_handshakes())
     }
 
+    /// Called when this core has not run for `pause_ms`. That is no fault of a peer or a link.
+    pub fn skip_pause(&mut self, pause_ms: u64) {
+        self.to.iter_mut().for_each(|to| to.skip_pause(pause_ms));
+    }
+
     /// Called at every tick. On core 0, also forwards any newer membership to the engine and
     /// periodically pings the peers.
     pub fn tick(&mut self) {

@@ -5,6 +5,7 @@
 //! Between turns the loop waits in [`DriveLoop::arrived`]. It never interprets requests or records.
 
 mod disk_timeout;
+mod pauses;
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -127,6 +128,8 @@ struct DriveLoop<D> {
     timer_due_ms: u64,
     /// When the turn after the last one was due at the latest.
     turn_due_ms: u64,
+    /// When the last turn began.
+    turned_ms: u64,
     /// When the engine last ticked.
     ticked_ms: Option<u64>,
     /// The log's byte counter at the last tick.
@@ -160,6 +163,7 @@ impl<D: Disk> DriveLoop<D> {
             timer: Timer::new(),
             timer_due_ms: 0,
             turn_due_ms: u64::MAX,
+            turned_ms: parts.clock.now_ms(),
             ticked_ms: None,
             logged_bytes: 0,
             cpu_time: thread_cpu_time(),
@@ -222,6 +226,10 @@ impl<D: Disk> DriveLoop<D> {
 
     fn turn(&mut self, began: Instant, now_ms: u64) -> Result<(), cored_wal::Error> {
         self.parts.engine.begin();
+        if now_ms > self.turned_ms + pauses::PAUSE_MS_MIN {
+            self.skip_pause(now_ms);
+        }
+        self.turned_ms = now_ms;
         self.take_durable(began, now_ms)?;
         let Parts { engine, mesh, links, issuer, .. } = &mut self.parts;
         let fx = &mut self.effects;
@@ -567,7 +575,7 @@ impl<D: Disk> DriveLoop<D> {
         metrics.wal_bytes.set(stats.bytes);
         metrics.wal_groups.set(stats.groups_finished);
         metrics.wal_segment_waits.set(stats.segment_waits);
-        metrics.wal_unfinished_since_ms.set(log.waiting_since_ms().map_or(0, |ms| ms.max(1)));
+        metrics.wal_unfinished_ms.set(log.waiting_since_ms().map_or(0, |ms| now_ms - ms));
     }
 }
 

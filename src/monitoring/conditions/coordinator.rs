@@ -67,6 +67,10 @@ impl CoordinatorWatch {
         }
     }
 
+    pub(crate) fn skip_pause(&mut self, pause_ms: u64) {
+        self.engine.skip_pause(pause_ms);
+    }
+
     fn of_source(&self) -> Option<Finding> {
         let source = self.source.as_ref()?;
         let (_, silence) = source.contact();

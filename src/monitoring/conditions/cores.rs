@@ -5,8 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use cored_conditions::{Finding, Kind, Reporter, of_member};
-use cored_metrics::{CoreMetrics, unfinished_write_ms};
-use cored_os::Clock;
+use cored_metrics::CoreMetrics;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
@@ -56,32 +55,38 @@ impl CoresWatch {
         CoresWatch { turns: vec![(0, 0); cores.len()], cores, stall, writes: Writes::default() }
     }
 
-    pub(super) fn run(mut self, clock: Clock) {
+    pub(super) fn run(mut self) {
         loop {
             thread::sleep(INTERVAL);
-            of_member().update(Reporter::Cores, self.look(clock.now_ms()));
+            of_member().update(Reporter::Cores, self.look());
             of_member().tick();
         }
     }
 
-    fn look(&mut self, now_ms: u64) -> Vec<Finding> {
+    fn look(&mut self) -> Vec<Finding> {
         let own = of_member().member();
         let mut found = Vec::new();
-        let unfinished = Duration::from_millis(unfinished_write_ms(&self.cores, now_ms));
-        if unfinished >= self.stall {
-            let cause = format!("a disk write on {own} has been stalled for {unfinished:.1?}");
-            found.push(Finding::new(Kind::DiskStalled, cause));
-        }
+        let mut unfinished = Duration::ZERO;
         for (core, (turns, looks)) in self.turns.iter_mut().enumerate() {
             let now = self.cores[core].turns.get();
             // A core that has had no turn yet is starting.
             *looks = if now == *turns && now > 0 { looks.saturating_add(1) } else { 0 };
             *turns = now;
+            // A core measures its write in each turn, and leaves out its pauses. If it is stuck, the
+            // looks continue that. The first of them may directly follow a pause of this thread.
+            let measured = Duration::from_millis(self.cores[core].wal_unfinished_ms.get());
+            if !measured.is_zero() {
+                unfinished = unfinished.max(measured + INTERVAL * looks.saturating_sub(1));
+            }
             if *looks >= STALLED_LOOKS {
                 let cause =
                     format!("core {core} of {own} has not run for {:.0?}", INTERVAL * *looks);
                 found.push(Finding::about(Kind::CoreStalled, core.to_string(), cause));
             }
+        }
+        if unfinished >= self.stall {
+            let cause = format!("a disk write on {own} has been stalled for {unfinished:.1?}");
+            found.push(Finding::new(Kind::DiskStalled, cause));
         }
         let stalls_repeatedly = self.writes.stall_repeatedly(&self.cores);
         if let Some(latency) = self.writes.slow_latency(&self.cores) {
@@ -135,22 +140,25 @@ mod tests {
         (Arc::clone(&core), CoresWatch::new(Arc::new([core]), Duration::from_secs(1)))
     }
 
-    fn kinds(watch: &mut CoresWatch, now_ms: u64) -> Vec<Kind> {
-        watch.look(now_ms).into_iter().map(|finding| finding.kind).collect()
+    fn kinds(watch: &mut CoresWatch) -> Vec<Kind> {
+        watch.look().into_iter().map(|finding| finding.kind).collect()
     }
 
     #[test]
     fn a_write_stalls_after_an_election_timeout_and_a_core_after_several_idle_ticks() {
         let (core, mut watch) = watch();
         core.turns.add(1);
-        core.wal_unfinished_since_ms.set(5000);
-        assert_eq!(kinds(&mut watch, 5999), []);
-        assert_eq!(kinds(&mut watch, 6000), [Kind::DiskStalled]);
-        core.wal_unfinished_since_ms.set(0);
-        (2..STALLED_LOOKS).for_each(|_| assert_eq!(kinds(&mut watch, 7000), []));
-        assert_eq!(kinds(&mut watch, 7000), [Kind::CoreStalled]);
+        core.wal_unfinished_ms.set(999);
+        assert_eq!(kinds(&mut watch), []);
+        core.wal_unfinished_ms.set(1000);
+        assert_eq!(kinds(&mut watch), [Kind::DiskStalled]);
+        core.wal_unfinished_ms.set(999);
+        assert_eq!(kinds(&mut watch), [Kind::DiskStalled], "the core is stuck with its write");
+        core.wal_unfinished_ms.set(0);
+        (3..STALLED_LOOKS).for_each(|_| assert_eq!(kinds(&mut watch), []));
+        assert_eq!(kinds(&mut watch), [Kind::CoreStalled]);
         core.turns.add(1);
-        assert_eq!(kinds(&mut watch, 7000), []);
+        assert_eq!(kinds(&mut watch), []);
     }
 
     #[test]
@@ -160,7 +168,7 @@ mod tests {
             core.turns.add(1);
             (0..100).for_each(|_| core.durations.wal_fsync.observe(Duration::from_millis(1)));
             core.durations.wal_fsync.observe(Duration::from_millis(longest_ms));
-            watch.look(0).pop().map(|finding| finding.cause)
+            watch.look().pop().map(|finding| finding.cause)
         };
         for look in 0..100 {
             assert_eq!(write(if look % 4 == 0 { 80 } else { 30 }), None, "they are too rare");
@@ -176,7 +184,7 @@ mod tests {
         let mut write = |count, ms| {
             core.turns.add(1);
             (0..count).for_each(|_| core.durations.wal_fsync.observe(Duration::from_millis(ms)));
-            watch.look(0).pop().map(|finding| finding.cause)
+            watch.look().pop().map(|finding| finding.cause)
         };
         assert_eq!(write(10_000, 1), None);
         assert_eq!(write(1, 1000), None, "one slow write is noise");

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_metrics::Process;
@@ -23,15 +23,26 @@ const AMPLE_BYTES: u64 = 2 << 30;
 const ARCHIVE_AGE_MAX: Duration = Duration::from_secs(20);
 
 pub(super) fn run(shared: &Shared) {
+    let mut resumed: Option<Instant> = None;
     loop {
         let mut found = look(shared);
+        // The archiver cannot report to a member that is paused, and gets the usual time afterwards.
+        if resumed.is_some_and(|at| at.elapsed() < ARCHIVE_AGE_MAX)
+            && of_member().get(Kind::BackupOld).is_none()
+        {
+            found.retain(|finding| finding.kind != Kind::BackupOld);
+        }
         if found.iter().any(|finding| finding.kind == Kind::DiskNearlyFull) {
             // History that is kept for a slow reader must not fill it.
             shared.order.pins().give_way();
         }
         found.extend(certificates::look(&shared.config));
         of_member().update(Reporter::Limits, found);
+        let began = Instant::now();
         thread::sleep(INTERVAL);
+        if began.elapsed() > 2 * INTERVAL {
+            resumed = Some(Instant::now());
+        }
     }
 }
 

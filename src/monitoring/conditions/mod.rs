@@ -21,8 +21,7 @@ pub(crate) use coordinator::CoordinatorWatch;
 /// while core 0 is stuck, and while a look at the limits waits for the disk.
 pub(crate) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let watch = cores::CoresWatch::new(Arc::clone(&shared.metrics), shared.config.election);
-    let clock = shared.clock;
-    thread::Builder::new().name("watch-cores".into()).spawn(move || watch.run(clock))?;
+    thread::Builder::new().name("watch-cores".into()).spawn(move || watch.run())?;
     let shared = Arc::clone(shared);
     thread::Builder::new().name("watch-limits".into()).spawn(move || limits::run(&shared))?;
     Ok(())

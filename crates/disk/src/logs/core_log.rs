@@ -77,6 +77,13 @@ impl<D: Disk> CoreLog<D> {
         self.progress_ms = now_ms;
     }
 
+    /// Takes `pause_ms` off the time of [`CoreLog::waiting_since_ms`]; see [`Input::Paused`].
+    pub fn skip_pause(&mut self, pause_ms: u64, now_ms: u64) {
+        if let Some(since_ms) = self.waiting_since_ms() {
+            self.progress_ms = now_ms.min(since_ms + pause_ms);
+        }
+    }
+
     /// The number of turns whose records are not durable yet.
     pub fn unpersisted_turns(&self) -> usize {
         self.unpersisted.len()

@@ -45,7 +45,7 @@ pub struct LogWriter {
     unpersisted: VecDeque<UnpersistedTurn>,
     /// The total size of the entries in `unpersisted`.
     waiting_bytes: usize,
-    /// When a write last completed, or the log was last paced.
+    /// When a write last completed, or the log was last paced. A pause moves it forward.
     progress_ms: u64,
     /// When the log last waited for `--disk-iops`, or 0.
     pub paced_ms: u64,
@@ -125,6 +125,15 @@ impl LogWriter {
             self.paced_ms = now_ms;
             self.comparison.discard_sample();
         }
+    }
+
+    /// Handles [`Input::Paused`](crate::Input::Paused). The timeout for a stall continues where it
+    /// was. If it restarted, a member that is paused often would never notice a stalled disk.
+    pub fn skip_pause(&mut self, pause_ms: u64, now_ms: u64) {
+        if let Some(oldest) = self.unpersisted.front() {
+            self.progress_ms = now_ms.min(oldest.since_ms.max(self.progress_ms) + pause_ms);
+        }
+        self.comparison.discard_sample();
     }
 
     /// Whether this follower drops the entries in `message` because its disk backlog is too large.

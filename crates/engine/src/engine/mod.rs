@@ -239,6 +239,7 @@ impl Engine {
                 self.growth.persisted(core, entry_bytes, fx);
             }
             Input::LogProgress { is_paced } => self.log.progressed(core.now_ms(), is_paced),
+            Input::Paused { pause_ms } => self.log.skip_pause(pause_ms, core.now_ms()),
             Input::Read(id, values) => core.value_reads.read_done(id, values),
             Input::Tick { logged_bytes, busy_us, turns_us } => {
                 self.reports.add_time(core, busy_us, turns_us);

@@ -65,6 +65,11 @@ impl Family<'_> {
         self.value(self.largest(field));
     }
 
+    /// For a field in milliseconds.
+    pub fn max_ms(&mut self, field: CoreField) {
+        self.value(self.largest(field) / 1e3);
+    }
+
     /// For a field in nanoseconds.
     pub fn max_ns(&mut self, field: CoreField) {
         self.value(self.largest(field) / 1e9);

@@ -72,9 +72,6 @@ macro_rules! metrics {
             pub durations: Durations,
             /// Leases revoked by clients.
             pub leases_revoked: Number,
-            /// When the oldest unfinished WAL write started, in milliseconds since startup; 0 if
-            /// none.
-            pub wal_unfinished_since_ms: Number,
             /// Requests by client version.
             pub clients: Clients,
             pub health: CheckResults,
@@ -221,6 +218,9 @@ metrics! {
         // Segments are then consumed faster than the disk can preallocate them.
         wal_segment_waits: sum Counter "cored_wal_segment_waits_total"
             "Groups that waited for a new segment.";
+        // It rises while the disk is stalled, but not while the process is paused.
+        wal_unfinished_ms: max_ms Gauge "cored_wal_unfinished_write_seconds"
+            "Age of the oldest unfinished WAL write.";
         turns: sum Counter "cored_core_turns_total" "Turns of the cores.";
         slow_turns: sum Counter "cored_core_slow_turns_total" "Turns longer than 1 ms.";
         slow_applies: sum Counter "etcd_server_slow_apply_total" "Turns longer than 100 ms.";
@@ -343,9 +343,6 @@ metrics! {
             |it| it.value(it.facts.storage.garbage_bytes as f64);
         Gauge "cored_value_cache_bytes" "Memory of the cached values."
             |it| it.value(it.facts.storage.cache_bytes as f64);
-        // It rises while the disk is stalled.
-        Gauge "cored_wal_unfinished_write_seconds" "Age of the oldest unfinished WAL write."
-            |it| it.value(super::unfinished_write_ms(it.cores, it.facts.now_ms) as f64 / 1e3);
 
         // Calls.
         Counter "grpc_server_started_total" "Calls started." |it| it.calls(&[], |c| &c.started);

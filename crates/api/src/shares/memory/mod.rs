@@ -184,7 +184,8 @@ impl Memory {
         let now = Instant::now();
         let mut has_evicted = false;
         if now >= memory.check_due.get() {
-            memory.check_due.set(now + memory.check_interval() / 2);
+            let due = memory.check_due.replace(now + memory.check_interval() / 2);
+            memory.skip_pause(due, now);
             has_evicted = memory.check_stalls(now);
         }
         memory.queue.serve(&memory.shares.pools, has_evicted, waker);

@@ -22,7 +22,7 @@
 //! A client that does not read is eventually closed even if no call starves ([`TIMEOUTS_MAX`]).
 
 use std::cell::Cell;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -38,6 +38,9 @@ const TIMEOUTS_MAX: u32 = 60;
 /// responses, it must read a quarter of those that are in the pool. A fixed amount would be too
 /// little there, because a client can ask for much more data than it could send.
 const REQUEST_PROGRESS_BYTES: usize = 64 << 10;
+
+/// A check that is this late shows that the process was paused.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Measures a client's progress in one direction: sending requests, or reading responses.
 #[derive(Default)]
@@ -61,6 +64,15 @@ impl Progress {
 
     pub(super) fn remove_awaited(&self, bytes: usize) {
         self.awaited_bytes.update(|awaited| awaited - bytes);
+    }
+
+    /// Leaves a pause from `began` until `now` out of the time without progress.
+    fn skip_pause(&self, began: Instant, now: Instant) {
+        if let Some(since) = self.since.get()
+            && since < began
+        {
+            self.since.set(Some(since + (now - began)));
+        }
     }
 
     /// Returns the time since the client last made progress, which takes more than `bytes`.
@@ -94,6 +106,18 @@ impl Holder {
 impl Shared {
     pub(super) fn check_interval(&self) -> Duration {
         self.timeout / 4
+    }
+
+    /// Called before a check that was `due` earlier. No client can make progress while this process
+    /// is paused, so that time is no stall.
+    pub(super) fn skip_pause(&self, due: Instant, now: Instant) {
+        if now - due < PAUSE_MIN {
+            return;
+        }
+        for holder in self.awaited.borrow().values().filter_map(Weak::upgrade) {
+            holder.receiving.skip_pause(due, now);
+            holder.sending.skip_pause(due, now);
+        }
     }
 
     /// Publishes whether a call starves on this core, and then evicts the requests or closes the

@@ -257,3 +257,15 @@ fn a_backup_may_stall_for_longer_even_if_others_starve() {
     assert!(!memory.closes_after(100, &account) && !memory.closes_after(159, &account));
     assert!(memory.closes_after(161, &account));
 }
+
+#[test]
+fn a_pause_of_the_process_is_no_stall_of_a_client() {
+    let memory = memory(100);
+    let account = memory.account();
+    let _unread = must_send(&account, 100);
+    let _starves = must_wait(&memory.account(), 1);
+    let due = Instant::now() + LONG / 8;
+    memory.memory.0.skip_pause(due, due + 10 * LONG);
+    assert!(!memory.closes_after(10, &account));
+    assert!(memory.closes_after(12, &account));
+}

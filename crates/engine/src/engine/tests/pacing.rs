@@ -11,7 +11,7 @@ use crate::engine::peer_message::QUEUE_NOTICE;
 use crate::lane::RaftMessage;
 
 #[test]
-fn waiting_for_the_limit_of_the_disk_is_no_stall() {
+fn neither_a_pause_nor_waiting_for_the_limit_of_the_disk_is_a_stall() {
     let mut node = following(None);
     let append = RaftMessage {
         msg_type: MessageType::MsgAppend,
@@ -31,7 +31,9 @@ fn waiting_for_the_limit_of_the_disk_is_no_stall() {
     for is_paced in [true, true, false, false] {
         assert!(!is_stalled_after(900, Some(Input::LogProgress { is_paced })));
     }
-    assert!(!is_stalled_after(999, None));
+    assert!(!is_stalled_after(500, None));
+    assert!(!is_stalled_after(60_000, Some(Input::Paused { pause_ms: 60_000 })));
+    assert!(!is_stalled_after(499, None));
     assert!(is_stalled_after(1, None), "a write has started, and does not complete");
 }
 

@@ -97,7 +97,8 @@ impl DiskComparison {
         }
     }
 
-    /// Called when the log has waited for `--disk-iops`. The sample then says nothing about the disk.
+    /// Called when the log has waited for `--disk-iops`, or the core was paused. The sample then says
+    /// nothing about the disk.
     pub fn discard_sample(&mut self) {
         self.compared = None;
     }

@@ -155,6 +155,11 @@ pub enum Input {
         /// Whether the records have waited for this member's own `--disk-iops` until now.
         is_paced: bool,
     },
+    /// This core has not run for a while, for example because the process was stopped.
+    Paused {
+        /// For how long. That time does not count toward a stall of the disk.
+        pause_ms: u64,
+    },
     /// The result of one of [`Effects::reads`], or `None` if it has failed.
     Read(ValueReadId, Option<HeldValues>),
     /// Sent about every 100 ms, or once a second to an idle core.
