@@ -1,12 +1,15 @@
 //! While a real fault makes writes fail, a member has a condition that names it. It clears with the
 //! fault.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::common::cgroup::Cgroup;
 use crate::common::cluster::Cluster;
+use crate::common::grpc::{self, Stream};
 use crate::common::network::LinkState;
-use crate::common::wait::{wait_for, wait_until};
+use crate::common::wait::{hold_fault, wait_for, wait_until};
 use crate::common::{self, Http, Process, Server, ServerSetup, ctl};
 
 fn page(port: u16, path: &str) -> Option<(u16, String)> {
@@ -67,6 +70,34 @@ fn a_quota_warns_before_it_rejects_writes_and_then_fails_the_report() {
     assert!(report.contains("has reached its quota"), "{report}");
     ctl::run(&[server.port()], &["alarm", "disarm"]).expect("disarmed");
     wait_until_clear(server.port());
+}
+
+#[test]
+fn a_client_that_obeys_the_limit_of_streams_is_reported_while_it_is_at_that_limit() {
+    let server = Server::start_with(|command| _ = command.arg("--max-concurrent-streams=2"));
+    let port = server.port();
+    let is_reported = || conditions(port).iter().any(|it| it["subject"] == "streams");
+    let runtime = grpc::runtime();
+    let streams = runtime.block_on(async {
+        let connection = grpc::connect(port).await.expect("a connection");
+        let streams = [
+            Stream::open(&connection, "Watch/Watch").await,
+            Stream::open(&connection, "Watch/Watch").await,
+        ];
+        // The runtime must go on, in order to send the requests.
+        let wait = move || wait_for_condition(port, "client_limit_reached");
+        let cause = tokio::task::spawn_blocking(wait).await.expect("it is reported");
+        assert!(cause.contains("--max-concurrent-streams"), "{cause}");
+        streams
+    });
+    let (_, metrics) = page(port, "/metrics").expect("a response");
+    assert!(metrics.contains("cored_client_limit_reached_total{limit=\"streams\"} 1\n"));
+    assert!(server.process.output.wait_for("has reached its limit of open streams", 0));
+    // The connection is idle, and the condition outlasts the ten seconds of a single occurrence.
+    hold_fault(Duration::from_secs(11));
+    assert!(is_reported());
+    drop((streams, runtime));
+    wait_until("it is cleared", || !is_reported());
 }
 
 #[test]

@@ -235,6 +235,11 @@ kinds! {
         next: "Raise `LimitNOFILE=`, and look for clients that open too many connections.",
         page: "troubleshooting.md"
     }
+    ClientLimitReached "client_limit_reached" Warning {
+        set: "a client has reached a limit, and waits", cleared: "no client is at the limit any more",
+        next: "Raise the limit that the cause names, or make the client do less at a time.",
+        page: "limits.md#limits-at-which-clients-wait"
+    }
     HashCheckSkipped "hash_check_skipped" Warning {
         set: "the members' data is not compared", cleared: "the comparison of the data is no longer skipped",
         next: "Schedule the comparison with `--corrupt-check-time`, or raise the memory limit to twice the size of the store.",

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use cored_metrics::ClientLimit;
 use cored_net::fair_queue::{ClientAddress, FairQueue};
 use cored_net::tcp::last_data;
 
@@ -93,6 +94,7 @@ impl ConnectionTracker {
         let mut connections = self.connections();
         let max = connections.max();
         if connections.count + HEADROOM_MAX.min(max / 16) >= max {
+            let _at_limit = ClientLimit::Connections.reach();
             connections.evict_idle();
             let is_full = |connections: &mut Connections| connections.count >= max;
             let waited = self.closed.wait_timeout_while(connections, CLOSE_WAIT, is_full);
@@ -112,6 +114,7 @@ impl ConnectionTracker {
     /// Closes idle connections because the process is out of descriptors. Temporarily lowers the
     /// limit so that new connections do not take the freed descriptors.
     pub(super) fn yield_descriptors(&self) {
+        let _at_limit = ClientLimit::Connections.reach();
         let mut connections = self.connections();
         let fewer =
             connections.count.saturating_sub(EVICTED_PER_SHORTAGE).max(EVICTED_PER_SHORTAGE);
@@ -236,7 +239,9 @@ mod tests {
         }
         assert_eq!(open.count(), 40 - EVICTED_PER_SHORTAGE);
         // A new connection must replace another one, not take a freed descriptor.
+        let reached = ClientLimit::Connections.reached_count();
         assert!(connect().is_none());
+        assert!(ClientLimit::Connections.reached_count() > reached);
         drop(connections.remove(0));
         drop(connections.remove(0));
         assert!(connect().is_some());

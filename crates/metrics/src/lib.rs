@@ -12,6 +12,7 @@
 
 #![forbid(unsafe_code)]
 
+mod client_limits;
 mod clients;
 mod facts;
 mod histogram;
@@ -30,6 +31,7 @@ use std::time::Duration;
 use cored_proto::CODE_NAMES;
 use cored_proto::etcdserverpb::Member;
 
+pub use client_limits::{AtLimit, ClientLimit};
 pub use clients::Clients;
 pub use facts::{ConditionState, Facts, LimitUse, StorageUse};
 pub use histogram::{Buckets, Histogram};

@@ -7,6 +7,8 @@ use std::time::Duration;
 use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_metrics::CoreMetrics;
 
+use super::clients::ClientsWatch;
+
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// An idle core takes a turn every second. Looks are counted, and not time, because this thread may
@@ -56,9 +58,11 @@ impl CoresWatch {
     }
 
     pub(super) fn run(mut self) {
+        let mut clients = ClientsWatch::default();
         loop {
             thread::sleep(INTERVAL);
             of_member().update(Reporter::Cores, self.look());
+            clients.look();
             of_member().tick();
         }
     }

@@ -1,6 +1,7 @@
 //! The reporters of this member's [conditions](cored_conditions) that have to look for them.
 
 pub(crate) mod certificates;
+mod clients;
 mod coordinator;
 mod cores;
 mod limits;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::request::{Error, Request};
+use cored_metrics::ClientLimit;
 use cored_metrics::waits::Wait;
 use cored_proto::{Method, coredpb, etcdserverpb as pb};
 use cored_store::auth::{AuthError, Permit};
@@ -159,6 +160,8 @@ impl Api {
             }
         };
         trace::blocked(Wait::Backpressure);
+        // No condition asks for how long it lasts, and a guard would enlarge the future of every call.
+        drop(ClientLimit::Rate.reach());
         (self.settings.sleep)(Duration::from_nanos(wait_ns)).await;
         // Again for admission, which has no timer yet.
         trace::blocked(Wait::Backpressure);

@@ -30,6 +30,7 @@ use super::socket::{Buffers, Socket};
 use super::{CallMeter, ConnectionInfo, Front, FrontLimits, route, share, spawn};
 use exchange::Exchange;
 use moving::StreamingCalls;
+use streams::StreamLimit;
 use unary::ParkedCalls;
 
 pub(super) use moving::MovedConnection;
@@ -201,6 +202,7 @@ pub(super) async fn serve(
         is_backed_up: false,
         streams: 0,
         available_streams: 0,
+        stream_limit: StreamLimit::default(),
         has_rejected: false,
     };
     poll_fn(|cx| driver.poll(cx, ticket)).await
@@ -236,6 +238,7 @@ struct Driver<'a> {
     streams: usize,
     /// How many more streams this connection may open before its limit is recomputed.
     available_streams: usize,
+    stream_limit: StreamLimit,
     /// Whether a stream was rejected for lack of memory. Only the first rejection is logged.
     has_rejected: bool,
 }
@@ -321,6 +324,7 @@ impl Driver<'_> {
     fn account(&mut self) -> bool {
         let mut connection = self.wire.connection.borrow_mut();
         let before = std::mem::replace(&mut self.streams, connection.open_streams());
+        self.stream_limit.update(self.streams, self.front.config.limits.streams_max, self.origin);
         let owned = share(&self.origin.memory).set_streams(self.streams);
         self.available_streams =
             self.front.streams.change(before, self.streams, owned) - self.streams;

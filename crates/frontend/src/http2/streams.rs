@@ -6,6 +6,10 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use cored_metrics::{AtLimit, ClientLimit};
+
+use crate::ConnectionInfo;
+
 /// Streams that a connection may always have: enough for a watch, a keep-alive and two requests.
 const STREAMS_MIN: usize = 4;
 
@@ -43,6 +47,37 @@ impl Streams {
         let connection_available = (2 * free).saturating_sub(now) / 3;
         let owner_available = (3 * free).saturating_sub(owned) / 4;
         (now + connection_available.min(owner_available)).max(STREAMS_MIN)
+    }
+}
+
+/// Reports that a connection has as many streams as were advertised to it. Its client obeys that
+/// limit and queues further calls, so there is no rejection that would show it.
+#[derive(Default)]
+pub(super) struct StreamLimit {
+    at_limit: Option<AtLimit>,
+    is_logged: bool,
+}
+
+impl StreamLimit {
+    #[inline]
+    pub(super) fn update(&mut self, streams: usize, streams_max: u32, origin: &ConnectionInfo) {
+        if streams < streams_max as usize {
+            self.at_limit = None;
+        } else if self.at_limit.is_none() {
+            self.reach(streams, origin);
+        }
+    }
+
+    #[cold]
+    fn reach(&mut self, streams: usize, origin: &ConnectionInfo) {
+        self.at_limit = Some(ClientLimit::Streams.reach());
+        if !std::mem::replace(&mut self.is_logged, true) {
+            tracing::warn!(
+                remote_addr = origin.client.map(|client| client.to_string()),
+                streams,
+                "a connection has reached its limit of open streams, so further calls wait in its client"
+            );
+        }
     }
 }
 

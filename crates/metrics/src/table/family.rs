@@ -7,6 +7,7 @@ use cored_proto::{CODE_NAMES, Kind, Method};
 use cored_store::standby::{State, is_fence};
 
 use super::{CoreMetrics, Metric, Peer, Type};
+use crate::client_limits::ClientLimit;
 use crate::clients::RequestCount;
 use crate::facts::{ConditionState, Facts, LimitUse};
 use crate::histogram::Histogram;
@@ -189,6 +190,12 @@ impl Family<'_> {
         }
         for ((version, kind), count) in clients {
             self.sample(&[("client_api_version", version), ("type", kind)], count as f64);
+        }
+    }
+
+    pub fn client_limits(&mut self) {
+        for limit in ClientLimit::ALL {
+            self.sample(&[("limit", limit.name())], limit.reached_count() as f64);
         }
     }
 

@@ -358,6 +358,8 @@ metrics! {
         Counter "cored_slow_requests_total"
             "Requests slower than --warning-unary-request-duration, by their longest wait."
             |it| it.slow_requests();
+        Counter "cored_client_limit_reached_total" "How often a client has reached a limit at which it waits."
+            |it| it.client_limits();
         Counter "etcd_server_client_requests_total" "Requests by client version." |it| it.clients();
         Gauge "etcd_server_proposals_pending" "Requests awaiting a response."
             |it| it.sum(|c| &c.in_flight);

@@ -20,6 +20,7 @@ use std::rc::Rc;
 use std::task::Waker;
 use std::time::Instant;
 
+use cored_metrics::ClientLimit;
 use cored_metrics::waits::Wait;
 use cored_store::pool::Pool;
 use futures_channel::oneshot;
@@ -111,6 +112,7 @@ impl Holder {
     /// the returned budget, before it yields.
     pub(super) async fn wait(self: &Rc<Holder>, class: Class, bytes: usize) -> Class {
         crate::trace::blocked(Wait::Memory);
+        let _at_limit = ClientLimit::Memory.reach();
         let guard = WaitGuard { holder: self, class, number: self.memory.shares.number() };
         let (served, granted) = oneshot::channel();
         let waiter = Waiter { bytes, since: Instant::now(), served };

@@ -269,3 +269,12 @@ fn a_pause_of_the_process_is_no_stall_of_a_client() {
     assert!(!memory.closes_after(10, &account));
     assert!(memory.closes_after(12, &account));
 }
+
+#[test]
+fn a_call_that_waits_for_memory_has_reached_a_limit() {
+    let memory = memory(100);
+    let _all = must_send(&memory.account(), 100);
+    let before = cored_metrics::ClientLimit::Memory.reached_count();
+    let _waits = must_wait(&memory.account(), 1);
+    assert!(cored_metrics::ClientLimit::Memory.reached_count() > before);
+}
