@@ -74,28 +74,26 @@ fn in_dns(config: &Config, domain: &str, service_name: &str) -> Result<Config, E
     Ok(Config { initial_cluster: cluster.into_iter().collect(), ..config.clone() })
 }
 
-/// Names each target: this member's name if the address matches an advertised URL, otherwise a
-/// number. The other members publish their real names once they run.
+/// Names each target: this member's name if it has an address in common with an advertised URL,
+/// otherwise a number. The other members publish their real names once they run.
 fn named(
     config: &Config,
     scheme: &str,
     targets: Vec<dns::Target>,
 ) -> Result<Vec<(String, Url)>, String> {
-    let address = |host: &str, port| -> Result<SocketAddr, String> {
+    let resolve = |host: &str, port| -> Result<Vec<SocketAddr>, String> {
         let found = (host, port).to_socket_addrs().map_err(|error| format!("{host}: {error}"))?;
-        // As in etcd, prefer IPv4.
-        let first = found.min_by_key(SocketAddr::is_ipv6);
-        first.ok_or_else(|| format!("{host}: it has no address"))
+        Ok(found.collect())
     };
     let own = config.advertise_peer_urls.iter();
-    let own = own.map(|url| Ok((address(&url.host, url.port)?, url)));
+    let own = own.map(|url| Ok((resolve(&url.host, url.port)?, url)));
     let own = own.collect::<Result<Vec<_>, String>>()?;
     let mut numbers = 0..;
     let mut found = Vec::new();
     let mut last = None;
     for dns::Target { host, port } in targets {
-        let address = match address(&host, port) {
-            Ok(address) => address,
+        let addresses = match resolve(&host, port) {
+            Ok(addresses) => addresses,
             Err(error) => {
                 last = Some(error);
                 continue;
@@ -103,7 +101,7 @@ fn named(
         };
         let url = Url::parse_all(&[format!("{scheme}://{host}:{port}")]);
         let Some(url) = url.and_then(|mut urls| urls.pop()) else { continue };
-        match own.iter().find(|(own, _)| *own == address) {
+        match own.iter().find(|(own, _)| own.iter().any(|it| addresses.contains(it))) {
             Some((_, own)) if own.scheme != url.scheme => {
                 last = Some(format!(
                     "bootstrap at {url} has scheme mismatch with expected peer {own}"

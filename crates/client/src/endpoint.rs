@@ -5,14 +5,20 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::Error;
+
+/// The delay between the attempts to connect to a host's addresses that RFC 8305 recommends.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// A socket, with or without TLS.
 pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -79,19 +85,16 @@ impl Endpoint {
         let address = format!("{host}:{port}");
         let socket = match &self.proxy {
             Some(proxy) => proxy.tunnel(&address).await?,
-            None => TcpStream::connect(address).await?,
+            None => connect(lookup_host(address).await?, None).await?,
         };
         self.set_up(socket).await
     }
 
     /// Like [`Endpoint::dial`], from this local address.
     pub async fn dial_from(&self, source: IpAddr) -> Result<Box<dyn Socket>, Error> {
-        let mut addresses = lookup_host(&self.address).await?;
-        let address = addresses.find(|address| address.is_ipv4() == source.is_ipv4());
-        let address = address.ok_or(io::Error::from(io::ErrorKind::AddrNotAvailable))?;
-        let socket = if source.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.bind(SocketAddr::new(source, 0))?;
-        self.set_up(socket.connect(address).await?).await
+        let addresses = lookup_host(&self.address).await?;
+        let addresses = addresses.filter(|address| address.is_ipv4() == source.is_ipv4());
+        self.set_up(connect(addresses, Some(source)).await?).await
     }
 
     async fn set_up(&self, socket: TcpStream) -> Result<Box<dyn Socket>, Error> {
@@ -119,12 +122,49 @@ impl Endpoint {
     }
 }
 
+/// Connects to whichever of a host's addresses accepts first. An attempt starts when an earlier one has
+/// failed, or after [`ATTEMPT_DELAY`]. Otherwise one address that drops packets would use up the
+/// caller's timeout. If all attempts fail, returns the last error.
+async fn connect(
+    addresses: impl Iterator<Item = SocketAddr>,
+    source: Option<IpAddr>,
+) -> io::Result<TcpStream> {
+    let mut addresses = addresses.peekable();
+    let mut attempts = JoinSet::new();
+    let mut last = io::ErrorKind::AddrNotAvailable.into();
+    loop {
+        if let Some(address) = addresses.next() {
+            attempts.spawn(connect_to(address, source));
+        }
+        let finished = if addresses.peek().is_some() {
+            let Ok(finished) = timeout(ATTEMPT_DELAY, attempts.join_next()).await else { continue };
+            finished
+        } else {
+            attempts.join_next().await
+        };
+        let Some(finished) = finished else { return Err(last) };
+        match finished? {
+            Ok(socket) => return Ok(socket),
+            Err(error) => last = error,
+        }
+    }
+}
+
+async fn connect_to(address: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if let Some(source) = source {
+        socket.bind(SocketAddr::new(source, 0))?;
+    }
+    socket.connect(address).await
+}
+
 impl Proxy {
     /// An error never looks like a refused connection, which would prove that the server is down.
     async fn tunnel(&self, to: &str) -> Result<TcpStream, Error> {
         let address = &self.address;
         let failed = |error| io::Error::other(format!("the proxy at {address}: {error}"));
-        let mut socket = TcpStream::connect(address).await.map_err(failed)?;
+        let mut socket =
+            connect(lookup_host(address).await.map_err(failed)?, None).await.map_err(failed)?;
         let status = self.request(&mut socket, to).await.map_err(failed)?;
         let text = format!("the proxy at {address} responds to a request for {to} with {status:?}");
         match status.split(' ').nth(1).and_then(|code| code.parse().ok()) {
@@ -156,5 +196,33 @@ impl Proxy {
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_that_is_closed_or_drops_packets_does_not_hide_the_next() {
+        let test = async {
+            let listen = || {
+                let socket = TcpSocket::new_v4()?;
+                socket.bind(([127, 0, 0, 1], 0).into())?;
+                socket.listen(0)
+            };
+            // Linux drops the packets for a listener whose backlog is full.
+            let full = listen()?;
+            let _queued = TcpStream::connect(full.local_addr()?).await?;
+            let open = listen()?;
+            let addresses = [([127, 0, 0, 1], 1).into(), full.local_addr()?, open.local_addr()?];
+            let socket = connect(addresses.into_iter(), None).await?;
+            assert_ne!(socket.peer_addr()?, addresses[0]);
+            let closed = connect(addresses.into_iter().take(1), None).await.expect_err("closed");
+            assert_eq!(closed.kind(), io::ErrorKind::ConnectionRefused);
+            io::Result::Ok(())
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.expect("a runtime").block_on(test).expect("sockets");
     }
 }

@@ -50,20 +50,27 @@ pub fn members(config: &Config) -> Result<Members, Error> {
     Members::first(&cluster, &config.cluster_token, name).ok_or_else(not_in_cluster)
 }
 
-/// Returns the first of `urls` that is not in `others`. Host names that resolve to the same address
-/// are equal.
+/// Returns the first of `urls` that is not in `others`.
 fn first_missing<'a>(urls: &'a [Url], others: &[Url]) -> Option<&'a Url> {
-    let has = |url: &&Url| {
-        others.contains(url)
-            || address(url).is_some_and(|at| {
-                others.iter().any(|other| other.scheme == url.scheme && address(other) == Some(at))
-            })
-    };
+    let has = |url: &&Url| others.contains(url) || others.iter().any(|other| is_same(url, other));
     urls.iter().find(|url| !has(url))
 }
 
-fn address(url: &Url) -> Option<SocketAddr> {
-    url.address().or_else(|| (url.host.as_str(), url.port).to_socket_addrs().ok()?.next())
+/// Whether the URLs have an address in common. A name can have several, in any order.
+fn is_same(url: &Url, other: &Url) -> bool {
+    if url.scheme != other.scheme {
+        return false;
+    }
+    let others = addresses(other);
+    addresses(url).iter().any(|address| others.contains(address))
+}
+
+/// Empty if the host cannot be resolved.
+fn addresses(url: &Url) -> Vec<SocketAddr> {
+    if let Some(address) = url.address() {
+        return vec![address];
+    }
+    (url.host.as_str(), url.port).to_socket_addrs().into_iter().flatten().collect()
 }
 
 #[cfg(test)]
