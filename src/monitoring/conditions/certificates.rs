@@ -2,18 +2,21 @@
 //! files are read again and again, because they can be replaced at any time.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use cored_conditions::{Finding, Kind, of_member};
 use cored_config::Config;
-use cored_net::tls;
+use cored_net::tls::{self, Validity};
 
 use crate::tls::{check_certificates, own_certificates};
 
 const DAY_S: i64 = 86_400;
-const WARNED_S: i64 = 14 * DAY_S;
+
+/// A certificate expires soon in the last fifth of its lifetime, and at most in its last two weeks. A
+/// tool that renews it after two thirds of its lifetime, as cert-manager does, thus causes no warning.
+const WARNED_DIVISOR: i64 = 5;
+const WARNED_S_MAX: i64 = 14 * DAY_S;
 
 static EXPIRIES: Mutex<Vec<(String, i64)>> = Mutex::new(Vec::new());
 
@@ -22,47 +25,45 @@ pub(crate) fn expiries() -> Vec<(String, i64)> {
     EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// Reads the files, and returns when each is valid. A core must not wait for that.
-pub(crate) fn read(config: &Config) -> Vec<(String, Range<i64>)> {
+/// Reads the files, and returns the periods in all of which each must be valid: one for each certificate
+/// of a chain, and one for each use of a bundle. A core must not wait for that.
+pub(crate) fn read(config: &Config) -> BTreeMap<String, Vec<Validity>> {
     let own = [&config.client_tls, &config.peer_tls];
     let mut uses: Vec<_> = own.iter().map(|it| (&it.pair, &it.trusted_ca_file)).collect();
     let presented = own.iter().filter(|it| it.client_pair.is_some());
     uses.extend(presented.map(|it| (&it.client_pair, &it.trusted_ca_file)));
     uses.extend(config.follow.as_deref().map(|it| (&it.pair, &it.trusted_ca_file)));
-    let mut files: BTreeMap<String, Range<i64>> = BTreeMap::new();
-    let mut add = |path: &Path, valid_s: Option<Range<i64>>| {
-        let Some(valid_s) = valid_s else { return };
-        // One bundle can have several uses, and must be valid for each.
-        let known = files.entry(path.display().to_string()).or_insert(valid_s.clone());
-        *known = known.start.max(valid_s.start)..known.end.min(valid_s.end);
+    let mut files: BTreeMap<String, Vec<Validity>> = BTreeMap::new();
+    let mut add = |path: &Path, periods: Vec<Validity>| {
+        files.entry(path.display().to_string()).or_default().extend(periods);
     };
     for (pair, bundle) in uses {
         let chain = pair.as_ref().map(|pair| pair.cert_file.as_path());
         if let Some(chain) = chain {
-            add(chain, tls::chain_validity_s(chain));
+            add(chain, tls::chain_validity(chain));
         }
         if let Some(bundle) = bundle {
-            add(bundle, tls::bundle_validity_s(bundle, chain));
+            add(bundle, Vec::from_iter(tls::bundle_validity(bundle, chain)));
         }
     }
     // A client may trust this file. That of `--peer-auto-tls` is never verified.
     if config.client_tls.auto && config.client_tls.pair.is_none() {
         let generated = own_certificates(config).join("cert.pem");
-        add(&generated, tls::chain_validity_s(&generated));
+        add(&generated, tls::chain_validity(&generated));
     }
-    let found: Vec<_> = files.into_iter().collect();
-    let expiries = found.iter().map(|(file, valid_s)| (file.clone(), valid_s.end)).collect();
-    *EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner) = expiries;
-    found
+    let expiry = |(file, periods): (&String, &Vec<Validity>)| {
+        Some((file.clone(), periods.iter().map(|it| it.period_s.end).min()?))
+    };
+    *EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner) =
+        files.iter().filter_map(expiry).collect();
+    files
 }
 
 pub(super) fn look(config: &Config) -> Vec<Finding> {
     let files = read(config);
     let now_s = (cored_os::unix_ms() / 1000).cast_signed();
-    let mut found: Vec<Finding> = files
-        .into_iter()
-        .filter_map(|(file, valid_s)| of_validity(&file, valid_s, now_s))
-        .collect();
+    let mut found: Vec<Finding> =
+        files.into_iter().filter_map(|(file, periods)| of_file(&file, periods, now_s)).collect();
     if let Err(failure) = check_certificates(config) {
         let cause = format!("{} cannot load its certificates: {failure}", of_member().member());
         found.push(Finding::new(Kind::CertificateUnusable, cause));
@@ -70,19 +71,26 @@ pub(super) fn look(config: &Config) -> Vec<Finding> {
     found
 }
 
-fn of_validity(file: &str, valid_s: Range<i64>, now_s: i64) -> Option<Finding> {
-    let left_s = valid_s.end - now_s;
-    let (kind, when) = match left_s {
-        _ if now_s < valid_s.start => {
-            let minutes = (valid_s.start - now_s) / 60 + 1;
-            (Kind::CertificateExpired, format!("is not valid for another {minutes} minutes"))
-        }
-        ..0 => (Kind::CertificateExpired, "has expired".to_owned()),
-        0..DAY_S => (Kind::CertificateExpires, format!("expires in {} minutes", left_s / 60)),
-        DAY_S..WARNED_S => {
-            (Kind::CertificateExpires, format!("expires in {} hours", left_s / 3600))
-        }
-        _ => return None,
+/// The worst finding among the certificates of a file or, of equal ones, that which expires first.
+fn of_file(file: &str, mut periods: Vec<Validity>, now_s: i64) -> Option<Finding> {
+    periods.sort_by_key(|it| it.period_s.end);
+    periods.iter().filter_map(|it| of_validity(file, it, now_s)).min_by_key(|it| it.kind)
+}
+
+fn of_validity(file: &str, validity: &Validity, now_s: i64) -> Option<Finding> {
+    let Validity { period_s, lifetime_s } = validity;
+    let left_s = period_s.end - now_s;
+    let (kind, when) = if now_s < period_s.start {
+        let minutes = (period_s.start - now_s) / 60 + 1;
+        (Kind::CertificateExpired, format!("is not valid for another {minutes} minutes"))
+    } else if left_s < 0 {
+        (Kind::CertificateExpired, "has expired".to_owned())
+    } else if left_s >= WARNED_S_MAX.min(lifetime_s / WARNED_DIVISOR) {
+        return None;
+    } else if left_s < DAY_S {
+        (Kind::CertificateExpires, format!("expires in {} minutes", left_s / 60))
+    } else {
+        (Kind::CertificateExpires, format!("expires in {} hours", left_s / 3600))
     };
     Some(Finding::about(
         kind,
@@ -95,16 +103,33 @@ fn of_validity(file: &str, valid_s: Range<i64>, now_s: i64) -> Option<Finding> {
 mod tests {
     use super::*;
 
+    const HOUR_S: i64 = 3600;
+
+    fn validity(lifetime_s: i64, left_s: i64) -> Validity {
+        Validity { period_s: left_s - lifetime_s..left_s, lifetime_s }
+    }
+
     #[test]
-    fn a_certificate_is_reported_two_weeks_before_it_expires() {
-        let kinds = [WARNED_S, WARNED_S - 1, -1]
-            .map(|left_s| of_validity("a", -9..left_s, 0).map(|it| it.kind));
-        assert_eq!(kinds, [None, Some(Kind::CertificateExpires), Some(Kind::CertificateExpired)]);
+    fn a_certificate_is_reported_in_its_last_fifth_but_at_most_two_weeks_ahead() {
+        for (lifetime_s, warned_s) in [(HOUR_S, 720), (DAY_S, 17_280), (365 * DAY_S, 14 * DAY_S)] {
+            let kind = |left_s| Some(of_validity("a", &validity(lifetime_s, left_s), 0)?.kind);
+            let kinds = [lifetime_s, warned_s, warned_s - 1, -1].map(kind);
+            let expires = Some(Kind::CertificateExpires);
+            assert_eq!(kinds, [None, None, expires, Some(Kind::CertificateExpired)]);
+        }
+    }
+
+    #[test]
+    fn a_new_leaf_does_not_hide_that_its_issuer_expires() {
+        let chain = |left_s| vec![validity(DAY_S, DAY_S), validity(365 * DAY_S, left_s)];
+        assert_eq!(of_file("a", chain(100 * DAY_S), 0), None);
+        let found = of_file("a", chain(12 * HOUR_S), 0).expect("a finding");
+        assert!(found.cause.ends_with("expires in 720 minutes"), "{}", found.cause);
     }
 
     #[test]
     fn a_certificate_that_is_not_valid_yet_is_reported() {
-        let found = of_validity("a", 100..2 * WARNED_S, 0).expect("a finding");
+        let found = of_validity("a", &validity(DAY_S, DAY_S + 100), 0).expect("a finding");
         assert!(found.cause.ends_with("is not valid for another 2 minutes"), "{}", found.cause);
     }
 }

@@ -50,7 +50,7 @@ fn invalid_file(path: &Path, why: impl ToString) -> Error {
 /// Reads a certificate chain and its private key.
 pub(super) fn pair(pair: &Pair, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
     let Pair { cert_file, key_file } = pair;
-    let chain = certificates(cert_file, &read(cert_file)?)?;
+    let chain = chain(cert_file)?;
     let public = Certificate::parse(&chain[0]).and_then(|leaf| leaf.key());
     let public = public.map_err(|error| invalid_file(cert_file, format!("x509: {error}")))?;
     let key = private_key(key_file, provider)?;
@@ -81,6 +81,11 @@ fn private_key(path: &Path, provider: &CryptoProvider) -> Result<Arc<dyn Signing
         .map_err(|error| invalid_file(path, format!("tls: failed to parse private key: {error}")))
 }
 
+/// Reads the certificates of a PEM file, of which there is at least one.
+pub(super) fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+    certificates(path, &read(path)?)
+}
+
 fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
     let found: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
@@ -92,20 +97,28 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     }
 }
 
-/// When all certificates of the chain at `path` are valid, in Unix seconds. `None` if it has none.
-pub fn chain_validity_s(path: &Path) -> Option<Range<i64>> {
-    let all = certificates(path, &read(path).ok()?).ok()?;
-    let periods = parse_all(&all).into_iter().map(|it| validity_s(&it));
-    periods.reduce(|a, b| a.start.max(b.start)..a.end.min(b.end))
+/// When a certificate, or some CA of a bundle, is valid.
+#[derive(Clone, Debug)]
+pub struct Validity {
+    /// In Unix seconds.
+    pub period_s: Range<i64>,
+    /// The whole lifetime of the certificate that expires at the end of the period.
+    pub lifetime_s: i64,
 }
 
-/// When some CA of the bundle at `path` is valid, in Unix seconds. `None` if it has none.
+/// The validity of each certificate of the chain at `path`. Empty if the file is unreadable.
+pub fn chain_validity(path: &Path) -> Vec<Validity> {
+    let all = chain(path).unwrap_or_default();
+    parse_all(&all).iter().map(validity).collect()
+}
+
+/// When some CA of the bundle at `path` is valid. `None` if it has none.
 ///
 /// If CAs of the bundle have issued the chain at `own`, only they count. The others may belong to a
 /// rotation that has not begun, or has ended.
-pub fn bundle_validity_s(path: &Path, own: Option<&Path>) -> Option<Range<i64>> {
-    let all = certificates(path, &read(path).ok()?).ok()?;
-    let own = own.and_then(|own| certificates(own, &read(own).ok()?).ok()).unwrap_or_default();
+pub fn bundle_validity(path: &Path, own: Option<&Path>) -> Option<Validity> {
+    let all = chain(path).ok()?;
+    let own = own.and_then(|own| chain(own).ok()).unwrap_or_default();
     let own = parse_all(&own);
     let is_used = |ca: &Certificate<'_>| {
         own.iter().any(|it| it.x509.issuer().as_raw() == ca.x509.subject().as_raw())
@@ -114,16 +127,19 @@ pub fn bundle_validity_s(path: &Path, own: Option<&Path>) -> Option<Range<i64>> 
     if authorities.iter().any(is_used) {
         authorities.retain(is_used);
     }
-    authorities.iter().map(validity_s).reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
+    let start_s = authorities.iter().map(|it| validity(it).period_s.start).min()?;
+    let last = authorities.iter().map(validity).max_by_key(|it| it.period_s.end)?;
+    Some(Validity { period_s: start_s..last.period_s.end, ..last })
 }
 
 fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<Certificate<'a>> {
     all.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
 }
 
-fn validity_s(certificate: &Certificate<'_>) -> Range<i64> {
+fn validity(certificate: &Certificate<'_>) -> Validity {
     let validity = certificate.x509.validity();
-    validity.not_before.timestamp()..validity.not_after.timestamp()
+    let period_s = validity.not_before.timestamp()..validity.not_after.timestamp();
+    Validity { lifetime_s: period_s.end - period_s.start, period_s }
 }
 
 /// Loads the trusted CAs from `path`, or from the system trust store.

@@ -24,7 +24,7 @@ mod tests;
 
 pub use client::{Files, Trust, client, connect, member};
 pub use error::Error;
-pub use files::{bundle_validity_s, chain_validity_s};
+pub use files::{Validity, bundle_validity, chain_validity};
 pub use handshake::{HandshakeCallback, Handshakes, Priority};
 pub use reader::Reader;
 pub use self_signed::{Authority, make_self_signed, replace_file};
