@@ -1,14 +1,16 @@
-//! Blocking lookups of DNS SRV records, which list the hosts and ports of a cluster's members.
+//! Blocking lookups that the C library does not offer: the SRV records that list a cluster's members,
+//! and all names of an address. `getnameinfo` returns only one name, but a pod behind two services has
+//! two.
 //!
-//! Queries go to the nameservers in `/etc/resolv.conf`, or to the one in `CORED_NAMESERVER`. The C
-//! library's resolver is not used because it cannot be pointed at another nameserver.
+//! Queries go to the nameservers in `/etc/resolv.conf`, or to the one in `CORED_NAMESERVER`.
 
-use std::io::{self, Read as _, Write as _};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 
 /// Overrides the nameserver, as `IP` or `IP:PORT`.
 const NAMESERVER_VARIABLE: &str = "CORED_NAMESERVER";
@@ -19,6 +21,8 @@ const ATTEMPTS: usize = 2;
 const SERVERS_MAX: usize = 3;
 
 const DNS_PORT: u16 = 53;
+
+const HEADER_BYTES: usize = 12;
 
 /// Size of the receive buffer. Without EDNS, a conforming UDP response has at most 512 bytes.
 const UDP_BYTES_MAX: usize = 4096;
@@ -61,19 +65,68 @@ pub fn service(kind: &str, is_secure: bool, name: &str) -> String {
 /// Looks up the targets of `service` in `domain`. They are sorted by priority, and shuffled by
 /// weight within a priority (RFC 2782). If every query fails, returns the last error.
 pub fn lookup(service: &str, domain: &str) -> Result<Vec<Target>, Error> {
-    let name = format!("_{service}._tcp.{domain}");
+    query_servers(&format!("_{service}._tcp.{domain}"), query_targets)
+}
+
+/// Looks up all names of `address`, without trailing dots. As in Go, those are the names and aliases in
+/// `/etc/hosts` or, if that file has none, the PTR records.
+pub fn reverse_lookup(address: IpAddr) -> Result<Vec<String>, Error> {
+    let address = address.to_canonical();
+    // A container may have no such file.
+    if let Ok(file) = File::open("/etc/hosts") {
+        let names = names_in_hosts(BufReader::new(file), address);
+        if !names.is_empty() {
+            return Ok(names);
+        }
+    }
+    query_servers(&reverse_name(address), query_names)
+}
+
+fn names_in_hosts(file: impl BufRead, address: IpAddr) -> Vec<String> {
+    let mut names = Vec::new();
+    for line in file.split(b'\n').map_while(Result::ok) {
+        let line = String::from_utf8_lossy(&line);
+        let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
+        let listed = words.next().and_then(|word| word.parse::<IpAddr>().ok());
+        if listed.is_some_and(|listed| listed.to_canonical() == address) {
+            names.extend(words.map(|name| name.trim_end_matches('.').to_owned()));
+        }
+    }
+    names
+}
+
+/// The name of the PTR records of `address`. Its trailing dot turns the search list off.
+fn reverse_name(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => {
+            let [a, b, c, d] = address.octets();
+            format!("{d}.{c}.{b}.{a}.in-addr.arpa.")
+        }
+        IpAddr::V6(address) => {
+            let digits = format!("{:032x}", address.to_bits());
+            let labels: String = digits.chars().rev().flat_map(|digit| [digit, '.']).collect();
+            format!("{labels}ip6.arpa.")
+        }
+    }
+}
+
+/// Calls `query` for each expansion of `name` and each nameserver, until it succeeds.
+fn query_servers<T>(
+    name: &str,
+    query: fn(SocketAddr, &str) -> Result<T, Cause>,
+) -> Result<T, Error> {
     let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let servers = nameservers(&resolv_conf);
     let mut last = None;
-    for full_name in full_names(&name, &resolv_conf) {
+    for full_name in full_names(name, &resolv_conf) {
         for server in std::iter::repeat_n(&servers, ATTEMPTS).flatten().copied() {
-            let cause = match query_server(server, &full_name) {
-                Ok(targets) => return Ok(targets),
+            let cause = match query(server, &full_name) {
+                Ok(found) => return Ok(found),
                 Err(cause) => cause,
             };
             // If the name does not exist, skip the other nameservers, which would say the same.
             let is_not_found = matches!(cause, Cause::NotFound);
-            last = Some(Error { name: name.clone(), server, cause });
+            last = Some(Error { name: name.to_owned(), server, cause });
             if is_not_found {
                 break;
             }
@@ -135,17 +188,39 @@ fn nameserver(text: &str) -> Option<SocketAddr> {
     ip.or_else(|_| text.parse()).ok()
 }
 
-fn query_server(server: SocketAddr, name: &str) -> Result<Vec<Target>, Cause> {
+fn query_targets(server: SocketAddr, name: &str) -> Result<Vec<Target>, Cause> {
+    let mut found = Vec::new();
+    for record in query_records(server, name, TYPE::SRV)? {
+        if let RData::SRV(record) = record {
+            let target = Target { host: record.target.to_string(), port: record.port };
+            found.push((record.priority, weighted_sort_key(record.weight)?, target));
+        }
+    }
+    found.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+    Ok(found.into_iter().map(|(_, _, target)| target).collect())
+}
+
+fn query_names(server: SocketAddr, name: &str) -> Result<Vec<String>, Cause> {
+    let mut names = Vec::new();
+    for record in query_records(server, name, TYPE::PTR)? {
+        if let RData::PTR(record) = record {
+            names.push(record.0.to_string());
+        }
+    }
+    Ok(names)
+}
+
+/// Returns the records of this `kind`, of which there is at least one. The response may also have the
+/// CNAME records that lead to them.
+fn query_records(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<RData<'static>>, Cause> {
     let id = getrandom::u32().map_err(io::Error::other)? as u16;
     let mut query = Packet::new_query(id);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     let name = Name::new(name).map_err(|_| Cause::NotFound)?;
-    query.questions.push(Question::new(name, TYPE::SRV.into(), CLASS::IN.into(), false));
+    query.questions.push(Question::new(name, kind.into(), CLASS::IN.into(), false));
     let query = query.build_bytes_vec().map_err(|_| Cause::NotFound)?;
     let mut response = over_udp(server, &query, id)?;
-    if parse_response(&response, id)
-        .is_some_and(|response| response.has_flags(PacketFlag::TRUNCATION))
-    {
+    if is_truncated(&response, id) {
         response = over_tcp(server, &query)?;
     }
     let response = parse_response(&response, id).ok_or(Cause::BadResponse)?;
@@ -154,20 +229,9 @@ fn query_server(server: SocketAddr, name: &str) -> Result<Vec<Target>, Cause> {
         RCODE::NameError => return Err(Cause::NotFound),
         _ => return Err(Cause::BadResponse),
     }
-    let records = response.answers.iter().filter_map(|record| match &record.rdata {
-        RData::SRV(found) => Some(found),
-        _ => None,
-    });
-    let mut found = Vec::new();
-    for record in records {
-        let target = Target { host: record.target.to_string(), port: record.port };
-        found.push((record.priority, weighted_sort_key(record.weight)?, target));
-    }
-    if found.is_empty() {
-        return Err(Cause::NotFound);
-    }
-    found.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
-    Ok(found.into_iter().map(|(_, _, target)| target).collect())
+    let records = response.answers.into_iter().map(|record| record.rdata.into_owned());
+    let records: Vec<_> = records.filter(|record| record.type_code() == kind).collect();
+    if records.is_empty() { Err(Cause::NotFound) } else { Ok(records) }
 }
 
 /// Returns a random sort key for a weighted shuffle: a record's chance of having the lowest key is
@@ -183,6 +247,14 @@ fn weighted_sort_key(weight: u16) -> Result<f64, Cause> {
 fn parse_response(bytes: &[u8], id: u16) -> Option<Packet<'_>> {
     let packet = Packet::parse(bytes).ok()?;
     (packet.id() == id && packet.has_flags(PacketFlag::RESPONSE)).then_some(packet)
+}
+
+/// Reads only the header, because a truncated response may end in the middle of a record.
+fn is_truncated(bytes: &[u8], id: u16) -> bool {
+    let flags = PacketFlag::RESPONSE | PacketFlag::TRUNCATION;
+    bytes.len() >= HEADER_BYTES
+        && header_buffer::id_unchecked(bytes) == id
+        && header_buffer::has_flags_unchecked(bytes, flags)
 }
 
 fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
@@ -202,9 +274,13 @@ fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
             return Err(io::ErrorKind::TimedOut.into());
         }
         socket.set_read_timeout(Some(remaining))?;
-        let len = socket.recv(&mut response)?;
+        let len = match socket.recv(&mut response) {
+            // That is how a blocking socket reports its timeout.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+            received => received?,
+        };
         // Skip malformed packets and late responses to other queries.
-        if parse_response(&response[..len], id).is_some() {
+        if is_truncated(&response[..len], id) || parse_response(&response[..len], id).is_some() {
             response.truncate(len);
             return Ok(response);
         }
@@ -229,7 +305,7 @@ mod tests {
     use std::net::TcpListener;
 
     use simple_dns::ResourceRecord;
-    use simple_dns::rdata::SRV;
+    use simple_dns::rdata::{CNAME, PTR, SRV};
 
     use super::*;
 
@@ -280,7 +356,7 @@ mod tests {
                 socket.write_all(&[&head[..], &reply].concat()).expect("sent");
             }
         });
-        let found = query_server(server, NAME);
+        let found = query_targets(server, NAME);
         serving.join().expect("the server does not panic");
         let found = found.map_err(|cause| cause.to_string())?;
         assert!(found.iter().all(|target| target.host == "a.example.test"));
@@ -298,6 +374,54 @@ mod tests {
         assert_eq!(
             query_fake_server(&[], RCODE::ServerFailure, false),
             Err("server misbehaving".to_owned())
+        );
+    }
+
+    #[test]
+    fn all_ptr_records_are_returned_although_the_udp_response_ends_within_one() {
+        let tcp = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let server = tcp.local_addr().expect("an address");
+        let udp = UdpSocket::bind(server).expect("the same port");
+        let names: Vec<String> = (0..40).map(|at| format!("pod.service-{at}.test")).collect();
+        let serve = || {
+            let mut query = [0; 512];
+            let (len, from) = udp.recv_from(&mut query).expect("a query");
+            let mut reply = Packet::parse(&query[..len]).expect("a query").into_reply();
+            let alias = RData::CNAME(CNAME(Name::new_unchecked("delegated.test")));
+            let records = names.iter().map(|name| RData::PTR(PTR(Name::new_unchecked(name))));
+            for data in [alias].into_iter().chain(records) {
+                let owner = reply.questions[0].qname.clone();
+                reply.answers.push(ResourceRecord::new(owner, CLASS::IN, 9, data));
+            }
+            let whole = reply.build_bytes_vec().expect("a packet");
+            reply.set_flags(PacketFlag::TRUNCATION);
+            udp.send_to(&reply.build_bytes_vec().expect("a packet")[..512], from).expect("sent");
+            let (mut socket, _) = tcp.accept().expect("a connection");
+            socket.read_exact(&mut vec![0; len + 2]).expect("the query");
+            let head = (whole.len() as u16).to_be_bytes();
+            socket.write_all(&[&head[..], &whole].concat()).expect("sent");
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(serve);
+            assert_eq!(query_names(server, "1.0.0.10.in-addr.arpa").expect("found"), names);
+        });
+    }
+
+    #[test]
+    fn an_address_has_the_names_and_aliases_of_all_its_lines_in_hosts() {
+        let hosts = "10.0.0.1 a b. # c\n10.0.0.10 d\n# 10.0.0.1 e\n::ffff:10.0.0.1\tf\n0::0:1 g\n";
+        let names = |address: &str| names_in_hosts(hosts.as_bytes(), address.parse().expect("one"));
+        assert_eq!(names("10.0.0.1"), ["a", "b", "f"]);
+        assert_eq!(names("::1"), ["g"]);
+    }
+
+    #[test]
+    fn reverse_names_have_the_digits_in_reverse_order() {
+        let name = |address: &str| reverse_name(address.parse().expect("an address"));
+        assert_eq!(name("10.1.2.3"), "3.2.1.10.in-addr.arpa.");
+        assert_eq!(
+            name("2001:db8::1a"),
+            format!("a.1.{}8.b.d.0.1.0.0.2.ip6.arpa.", "0.".repeat(22))
         );
     }
 

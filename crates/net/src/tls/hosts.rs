@@ -68,7 +68,8 @@ pub(super) fn is_for_address(certificate: &Certificate<'_>, address: IpAddr) -> 
     let suffixes: Vec<&str> = suffixes.collect();
     let fits = |own: String| suffixes.iter().any(|suffix| own.ends_with(suffix));
     hosts.iter().any(has_address)
-        || !suffixes.is_empty() && dns_lookup::lookup_addr(&address).is_ok_and(fits)
+        || !suffixes.is_empty()
+            && crate::dns::reverse_lookup(address).is_ok_and(|all| all.into_iter().any(fits))
 }
 
 /// Whether a wildcard can match this name.
