@@ -2,6 +2,8 @@
 //! validated as in etcd, or with `--initial-cluster-state existing` from the running members. Later
 //! startups read it from the data directory.
 
+use std::io;
+
 use cored_config::Config;
 use cored_disk::data_dir::Identity;
 use cored_disk::initial_cluster;
@@ -22,6 +24,9 @@ pub enum Error {
     NoOthers,
     #[error("could not retrieve cluster information from the given URLs: {0}")]
     NoResponse(String),
+    /// A member in `--initial-cluster` is etcd.
+    #[error("cannot form a cluster with {urls}: {source}")]
+    Etcd { urls: String, source: io::Error },
     /// The other members belong to a cluster that these flags do not describe.
     #[error(
         "the members in --initial-cluster already belong to cluster {0:016x}. To join it, add this \
@@ -53,11 +58,22 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     let members = initial_cluster::members(config)?;
     let mut found = Vec::new();
     let mut errors = Vec::new();
+    let mut etcd = None;
     for member in members.others() {
+        let urls = member.peer_ur_ls.join(",");
         match peers::cluster_info(config, &member.peer_ur_ls) {
             Ok(response) => found.push(response),
-            Err(error) => errors.push(error.to_string()),
+            Err(source) if cored_peer::has_met_etcd(&source) => {
+                etcd = Some(Error::Etcd { urls, source });
+            }
+            Err(error) => errors.push(format!("{urls}: {error}")),
         }
+    }
+    // If a cored responds too, the flags may only name an address that etcd has taken over.
+    if let Some(etcd) = etcd
+        && found.is_empty()
+    {
+        return Err(etcd);
     }
     if !config.joins && found.is_empty() {
         // Silence does not show that the cluster is new, but the first founder can hear nothing else.
@@ -66,7 +82,7 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
         if !errors.is_empty() {
             tracing::info!(
                 errors = errors.join("; "),
-                "no other member responds; assuming that the cluster is new"
+                "no other member has returned a membership; assuming that the cluster is new"
             );
         }
         return Ok((members, None));

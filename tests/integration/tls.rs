@@ -62,7 +62,7 @@ fn a_member_does_not_dial_a_peer_whose_certificate_is_revoked() {
     };
     dial(8).expect("another certificate is revoked");
     let error = dial(7).expect_err("revoked").to_string();
-    assert!(error.contains("Revoked"), "{error}");
+    assert!(error.contains("is revoked"), "{error}");
 }
 
 #[test]

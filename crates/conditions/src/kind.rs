@@ -193,7 +193,7 @@ kinds! {
     PeerRejected "peer_rejected" Warning {
         set: "a connection between members is rejected", cleared: "the connection is no longer rejected",
         next: "The network works. Compare the certificates, authorities, peer URLs and releases of both members.",
-        page: "../security.md"
+        page: "troubleshooting.md#members-cannot-connect"
     }
     CertificateUnusable "certificate_unusable" Warning {
         set: "the certificate files are unusable", cleared: "the certificates are usable again",

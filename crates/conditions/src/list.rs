@@ -19,7 +19,7 @@ const NOTED_MS: u64 = 10_000;
 const NOTED_SUBJECTS_MAX: usize = 16;
 
 /// A cause may quote another machine.
-const CAUSE_BYTES_MAX: usize = 600;
+const CAUSE_BYTES_MAX: usize = 1500;
 
 static MEMBER: LazyLock<Arc<Conditions>> = LazyLock::new(Arc::default);
 
@@ -51,12 +51,14 @@ pub enum Reporter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     pub kind: Kind,
-    /// Tells apart several of one kind: a member, a file or an address. Usually empty.
+    /// Tells apart several of one kind: a member, a file or a certificate. Usually empty.
     pub subject: String,
     /// A sentence without its period, which names the members concerned.
     pub cause: String,
     /// The alarm that it stands for, which the health checks render as etcd does.
     pub alarm: Option<AlarmMember>,
+    /// Replaces the kind's next step, if the cause allows a more exact one.
+    pub advice: Option<&'static str>,
 }
 
 impl Finding {
@@ -66,7 +68,11 @@ impl Finding {
 
     pub fn about(kind: Kind, subject: impl Into<String>, mut cause: String) -> Finding {
         cause.truncate(cause.floor_char_boundary(CAUSE_BYTES_MAX));
-        Finding { kind, subject: subject.into(), cause, alarm: None }
+        Finding { kind, subject: subject.into(), cause, alarm: None, advice: None }
+    }
+
+    fn next_step(&self) -> &'static str {
+        self.advice.unwrap_or(self.kind.next_step())
     }
 }
 
@@ -201,6 +207,11 @@ fn set(entries: &mut Entries, finding: Finding, reporter: Option<Reporter>, now_
         reporter,
         is_announced: false,
     });
+    // Both may report one fault. The reporter's finding counts, because it also sees the end.
+    if reporter.is_none() && condition.reporter.is_some() {
+        return;
+    }
+    condition.reporter = reporter;
     condition.finding = finding;
     condition.seen_ms = now_ms;
     condition.announce_if_due(now_ms);
@@ -230,7 +241,7 @@ impl Condition {
         }
         self.is_announced = true;
         let condition = kind.name();
-        let next = kind.next_step();
+        let next = self.finding.next_step();
         // A long start is no error, although requests fail meanwhile.
         if kind.impact() == Impact::Warning || *kind == Kind::Starting {
             tracing::warn!(condition, cause, next, "{}", kind.summary());
@@ -251,7 +262,7 @@ impl Condition {
             "summary": kind.summary(),
             "subject": subject,
             "cause": cause,
-            "next": kind.next_step(),
+            "next": self.finding.next_step(),
         })
     }
 }
@@ -278,6 +289,17 @@ mod tests {
         assert_eq!(list.all()[1].set_ms, 0);
         list.update_at(Reporter::Coordinator, Vec::new(), 10);
         assert_eq!(causes(list.all()), ["slower"]);
+    }
+
+    #[test]
+    fn a_reporter_takes_over_a_noted_condition() {
+        let list = Conditions::default();
+        list.note_at(finding(Kind::PeerRejected, "noted"), 0);
+        list.update_at(Reporter::Coordinator, vec![finding(Kind::PeerRejected, "reported")], 1);
+        list.note_at(finding(Kind::PeerRejected, "noted"), 2);
+        assert_eq!(causes(list.all()), ["reported"]);
+        list.update_at(Reporter::Coordinator, Vec::new(), 3);
+        assert!(list.all().is_empty());
     }
 
     #[test]

@@ -18,9 +18,10 @@ use super::dial::connect;
 use super::error::{Cause, Error};
 use super::events::{Event, EventQueues};
 use super::fallback::Fallback;
+use super::join::{fetch_cluster_info, has_met_etcd};
 use super::listen::Acceptor;
 use super::member_list::MemberList;
-use super::peer::{Addresses, ConnectorEvent, DialFailure, Peer};
+use super::peer::{Addresses, ConnectorEvent, Peer};
 use super::socket::Connection;
 
 /// Initial backoff between connection attempts, doubled after each failure. The first attempt after
@@ -235,11 +236,24 @@ impl Dialer {
     /// Hands a new connection to its core.
     fn open_for_core(&self, core: u16) -> Result<(), Error> {
         let own = self.list.greeter().hello(self.to, Kind::Core(core));
-        let (mut connection, theirs) = self.fallback().connect_or(&own, || self.dial(&own))?;
+        let (mut connection, theirs) = match self.fallback().connect_or(&own, || self.dial(&own)) {
+            Err(Error::Silent) if self.is_etcd() => return Err(Error::Etcd),
+            opened => opened?,
+        };
         self.conclude(&mut connection, own, theirs)?;
         connection.prepare_for_core()?;
         self.events.push(core % CORES_MAX, Event::Connected(self.to, core, connection));
         Ok(())
+    }
+
+    /// Whether a peer that is silent is etcd, which waits for an HTTP request. Asking a stalled member
+    /// would take another timeout, so a peer that has ever connected to this one is not asked.
+    fn is_etcd(&self) -> bool {
+        if self.addresses.session().is_some() {
+            return false;
+        }
+        fetch_cluster_info(&self.addresses.urls(), &self.tls, self.list.timeouts)
+            .is_err_and(|error| has_met_etcd(&error))
     }
 
     /// Opens a fallback connection, and serves the peer if it takes that.
@@ -247,7 +261,7 @@ impl Dialer {
         let own = self.list.greeter().hello(self.to, Kind::Fallback);
         let wait = || -> Result<(Connection, Hello), Error> {
             let dialed = self.dial(&own);
-            *self.addresses.fallback_failure() = dialed.as_ref().err().map(Error::to_string);
+            *self.addresses.fallback_failure() = dialed.as_ref().err().map(Error::diagnosis);
             let (mut connection, theirs) = dialed?;
             self.conclude(&mut connection, own, theirs)?;
             self.fallback().note_dialed();
@@ -298,7 +312,7 @@ impl Dialer {
 
     /// Records the failure, and logs it unless it is the same as the last.
     fn log_error(&self, error: &Error) {
-        let failure = DialFailure { text: error.to_string(), is_rejection: error.is_rejection() };
+        let failure = error.diagnosis();
         let last = self.addresses.failure().replace(failure.clone());
         if last.as_ref() != Some(&failure) {
             let member = self.addresses.name();

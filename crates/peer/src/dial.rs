@@ -1,15 +1,19 @@
 //! Opens one connection to a member's URLs, up to the hellos.
 
-use std::io;
+use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::Hello;
+use cored_net::tls::Purpose;
 
 use super::error::{Cause, Error};
 use super::socket::Connection;
+
+/// How much of an HTTP response is searched for etcd's header.
+const RESPONSE_BYTES_MAX: u64 = 4096;
 
 /// Connects to the first of `urls` that works, and [exchanges hellos](Connection::exchange_hellos).
 /// Calls `resolved` with each URL's addresses.
@@ -23,7 +27,8 @@ pub(super) fn connect(
     let mut last = Error::Io(io::ErrorKind::AddrNotAvailable.into());
     // An address that is never reachable from here must not hide that another one has rejected us.
     let mut fail = |error: Error| {
-        if matches!(error.cause(), Cause::Exit) || !matches!(last.cause(), Cause::Exit) {
+        let rank = |error: &Error| (error.is_rejection(), error.cause() == Cause::Exit);
+        if rank(&error) >= rank(&last) {
             last = error;
         }
     };
@@ -36,40 +41,60 @@ pub(super) fn connect(
                 continue;
             }
         };
+        let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
         let addresses = match authority.to_socket_addrs() {
             Ok(addresses) => addresses,
-            Err(error) => {
-                fail(error.into());
+            Err(source) => {
+                fail(Error::Lookup { host: host.to_owned(), source });
                 continue;
             }
         };
         resolved(addresses.as_slice());
-        let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
+        let own_pair = tls.and_then(|tls| tls.client_pair.as_ref().or(tls.pair.as_ref()));
         for address in addresses {
-            let socket =
-                TcpStream::connect_timeout(&address, Duration::from_millis(timeouts.connect_ms));
-            let opened = socket.and_then(|socket| Connection::new(socket, None, timeouts));
-            match opened.map_err(Error::from).and_then(|it| handshake(it, host, tls, own)) {
-                Ok(connection) => return Ok(connection),
+            let greet = || -> Result<(Connection, Hello), Error> {
+                let mut connection = open(address, host, tls, timeouts)?;
+                let theirs = connection.exchange_hellos(own)?;
+                Ok((connection, theirs))
+            };
+            let is_etcd =
+                || open(address, host, tls, timeouts).is_ok_and(|it| is_etcd(it, authority));
+            match greet() {
+                Ok(greeted) => return Ok(greeted),
                 Err(Error::Io(error)) if is_disconnect(&error) => fail(Error::Closed),
-                Err(error) => fail(error),
+                Err(Error::Http) if is_etcd() => fail(Error::Etcd),
+                Err(error) => fail(error.explain(own_pair, Purpose::Client)),
             }
         }
     }
     Err(last)
 }
 
-fn handshake(
-    mut connection: Connection,
+fn open(
+    address: SocketAddr,
     host: &str,
     tls: Option<&Tls>,
-    own: &Hello,
-) -> Result<(Connection, Hello), Error> {
+    timeouts: Timeouts,
+) -> Result<Connection, Error> {
+    let socket = TcpStream::connect_timeout(&address, Duration::from_millis(timeouts.connect_ms))?;
+    let mut connection = Connection::new(socket, None, timeouts)?;
     if let Some(tls) = tls {
         connection.secure(tls, host)?;
     }
-    let theirs = connection.exchange_hellos(own)?;
-    Ok((connection, theirs))
+    Ok(connection)
+}
+
+/// Asks an HTTP server for its members, as a joining etcd does. Only etcd's peer port responds with a
+/// cluster ID. `/version` would prove nothing, because the client port of cored serves it too.
+fn is_etcd(mut connection: Connection, authority: &str) -> bool {
+    let request = format!("GET /members HTTP/1.0\r\nHost: {authority}\r\n\r\n");
+    if connection.write_all(request.as_bytes()).is_err() {
+        return false;
+    }
+    let mut response = Vec::new();
+    // What has arrived before an error still counts.
+    let _ = connection.take(RESPONSE_BYTES_MAX).read_to_end(&mut response);
+    String::from_utf8_lossy(&response).to_lowercase().contains("\r\nx-etcd-cluster-id:")
 }
 
 fn is_disconnect(error: &io::Error) -> bool {

@@ -24,7 +24,7 @@ pub fn fetch_cluster_info(
     tls: &Tls,
     timeouts: Timeouts,
 ) -> io::Result<ClusterInfo> {
-    let own = Hello::without_id(Kind::Join);
+    let own = hello();
     let (mut connection, theirs) =
         connect(urls, &own, tls, timeouts, &|_| ()).map_err(io::Error::other)?;
     theirs.verdict().map_err(io::Error::other)?;
@@ -34,14 +34,29 @@ pub fn fetch_cluster_info(
 /// Asks the process at `urls` whether it is a member, or could become one of a new cluster.
 pub fn fetch_peer_state(urls: &[String], tls: &Tls, timeouts: Timeouts) -> PeerState {
     let ask = || -> Result<PeerState, Error> {
-        let own = Hello::without_id(Kind::Join);
+        let own = hello();
         let (mut connection, theirs) = connect(urls, &own, tls, timeouts, &|_| ())?;
         if theirs.verdict().is_err() {
             return Ok(PeerState::of(&theirs, None));
         }
         Ok(PeerState::of(&theirs, Some(ClusterInfo::decode(&connection.read_framed()?)?)))
     };
-    ask().unwrap_or_else(|error| PeerState::Unknown(format!("does not respond ({error})")))
+    ask().unwrap_or_else(|error| {
+        let state = if error.is_rejection() { "cannot be asked" } else { "does not respond" };
+        PeerState::Unknown(format!("{state} ({error})"))
+    })
+}
+
+/// Whether [`fetch_cluster_info`] has failed because the process at the URLs is etcd.
+pub fn has_met_etcd(error: &io::Error) -> bool {
+    matches!(error.get_ref().and_then(|it| it.downcast_ref()), Some(Error::Etcd))
+}
+
+/// The hello that asks for the membership. An HTTP server, such as etcd, would wait for the end of its
+/// first line. So the session, which this kind does not use, consists of line ends, and such a server
+/// responds immediately.
+fn hello() -> Hello {
+    Hello { session: u64::from_le_bytes(*b"\r\n\r\n\r\n\r\n"), ..Hello::without_id(Kind::Join) }
 }
 
 /// Serves a join request from the process whose hello is `theirs`.

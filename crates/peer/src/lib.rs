@@ -78,7 +78,7 @@ pub use applicant::ApplicantPort;
 pub use checkpoint::{CheckpointClient, CheckpointServer, Route};
 pub use cored_handshake::{Applicant, ClusterInfo, InitAction, InitError, PeerState};
 pub use init::{InitCall, InitData, InitReply, InitRequest};
-pub use join::{fetch_cluster_info, fetch_peer_state};
+pub use join::{fetch_cluster_info, fetch_peer_state, has_met_etcd};
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 pub use socket::Connection;

@@ -1,6 +1,6 @@
 //! One core's connections to all peers, polled by the core's drive loop.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -17,7 +17,7 @@ use cored_store::redo::Configuration;
 
 use super::checkpoint::Route;
 use super::connect::Connector;
-use super::error::Cause;
+use super::error::{Cause, Diagnosis};
 use super::events::{Event, EventQueues};
 use super::incoming::Incoming;
 use super::invitations::Invitations;
@@ -141,6 +141,8 @@ impl Links {
         let own = health.name(health.id);
         let mut found = Vec::new();
         let mut unreachable = BTreeSet::new();
+        // One fault, such as this member's certificate, often affects all peers.
+        let mut rejected = BTreeMap::<Diagnosis, Vec<String>>::new();
         let is_member = |peer: &&Peer| health.members.iter().any(|member| member.id == peer.id);
         for peer in self.setup.iter().flat_map(|setup| &setup.peers).filter(is_member) {
             let Some(link) = self.to.iter().find(|link| link.member == peer.id) else { continue };
@@ -151,35 +153,34 @@ impl Links {
             if failure.is_some() || link.silent_ms() >= SILENT_MS {
                 unreachable.insert(peer.id);
             }
-            let (kind, cause) = if let Some(failure) = failure {
-                let kind =
-                    if failure.is_rejection { Kind::PeerRejected } else { Kind::MemberUnreachable };
-                (kind, format!("{own} cannot connect to {name}: {}", failure.text))
+            let about = |kind, cause| Finding::about(kind, format!("{:016x}", peer.id), cause);
+            if let Some(failure) = failure.as_ref().or(fallback_failure.as_ref())
+                && failure.fault.is_some()
+            {
+                rejected.entry(failure.clone()).or_default().push(name);
+            } else if let Some(failure) = failure {
+                found.push(failure.finding(&format!("{own} cannot connect to {name}"), peer.id));
             } else if link.silent_ms() >= SILENT_MS {
                 let silent_s = link.silent_ms() / 1000;
-                (
-                    Kind::MemberUnreachable,
-                    format!("{own} has not heard from {name} for {silent_s} s"),
-                )
+                let cause = format!("{own} has not heard from {name} for {silent_s} s");
+                found.push(about(Kind::MemberUnreachable, cause));
             } else if let Some(ms) = skew_ms {
                 let side = if ms > 0 { "ahead of" } else { "behind" };
                 let skew_s = ms.unsigned_abs() as f64 / 1e3;
-                (
-                    Kind::ClockSkew,
-                    format!("the clock of {name} is {skew_s:.1} s {side} that of {own}"),
-                )
-            } else if let Some(why) = fallback_failure {
+                let cause = format!("the clock of {name} is {skew_s:.1} s {side} that of {own}");
+                found.push(about(Kind::ClockSkew, cause));
+            } else if let Some(failure) = fallback_failure {
                 let urls = peer.addresses.urls().join(",");
-                (
-                    Kind::MemberUnreachable,
-                    format!(
-                        "{own} cannot dial {name} at {urls}, and depends on the connections that {name} opens: {why}"
-                    ),
-                )
-            } else {
-                continue;
-            };
-            found.push(Finding::about(kind, format!("{:016x}", peer.id), cause));
+                let context = format!(
+                    "{own} cannot dial {name} at {urls}, and depends on the connections that {name} opens"
+                );
+                found.push(failure.finding(&context, peer.id));
+            }
+        }
+        for (failure, mut names) in rejected {
+            names.sort();
+            found
+                .push(failure.finding(&format!("{own} cannot connect to {}", names.join(", ")), 0));
         }
         (found, unreachable)
     }

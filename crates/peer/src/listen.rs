@@ -8,13 +8,13 @@
 //!
 //! ```text
 //! TLS handshake   5 s    HANDSHAKES_MAX; beyond that, evicts one from the busiest address
-//! hellos          2 s    GREETING_MAX; likewise
+//! hellos          2 s    GREETING_MAX; likewise. The source address is checked here
 //! checkpoint      20 s without progress    COPIES_MAX; likewise, from the busiest member
 //! messages        two connections per peer core, up to CORES_MAX; a new one replaces the old
 //! fallback        one connection per peer; likewise
 //! ```
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -22,10 +22,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use cored_conditions::{Finding, Kind, of_member};
+use cored_conditions::{Finding, of_member};
+use cored_config::tls::Tls;
 use cored_handshake::{self as handshake, Hello};
 use cored_net::fair_queue::ClientAddress;
-use cored_net::tls::{self, Handshakes, Priority, Session};
+use cored_net::tls::{self, Check, Handshakes, Priority, Purpose, Session};
 use cored_store::format_version::Release;
 use socket2::SockRef;
 
@@ -90,8 +91,11 @@ pub(super) struct Acceptor {
     greeting: Arc<ConnectionLimit<ClientAddress>>,
     /// Checkpoint transfers, by requesting member ID.
     copies: Arc<ConnectionLimit<u64>>,
-    /// The last error logged per address and member, to suppress duplicates.
-    last_errors: Mutex<HashMap<(IpAddr, u64), String>>,
+    /// The settings that all listeners with TLS share.
+    tls: Option<Tls>,
+    /// The errors that were logged for an address and a member since its last successful connection.
+    /// Several members can connect from one address, each with an error of its own.
+    last_errors: Mutex<HashSet<(IpAddr, u64, String)>>,
 }
 
 impl Acceptor {
@@ -109,6 +113,7 @@ impl Acceptor {
             is_closed: AtomicBool::new(false),
             greeting: ConnectionLimit::new(GREETING_MAX),
             copies: ConnectionLimit::new(COPIES_MAX),
+            tls: servers.iter().flatten().next().map(|server| server.settings().clone()),
             last_errors: Mutex::default(),
         });
         for (number, server) in servers.into_iter().enumerate() {
@@ -176,7 +181,11 @@ impl Acceptor {
         match outcome.map(|session| self.start_greeting(socket, session, from)) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => warn_of_exhaustion(&error),
-            Err(error) => self.log_outcome(from.ip(), UNKNOWN, Some(error.into())),
+            Err(error) => {
+                let own = self.tls.as_ref().and_then(|tls| tls.pair.as_ref());
+                let error = Error::from(error).explain(own, Purpose::Server);
+                self.log_outcome(from.ip(), UNKNOWN, Some(error));
+            }
         }
     }
 
@@ -190,7 +199,7 @@ impl Acceptor {
         let listening = Arc::clone(self);
         let greet = move || {
             let mut member = UNKNOWN;
-            let greeted = listening.greet(socket, session, place, &mut member);
+            let greeted = listening.greet(socket, session, from.ip(), place, &mut member);
             listening.log_outcome(from.ip(), member, greeted.err());
         };
         thread::Builder::new().name("greet-peer".into()).spawn(greet).map(drop)
@@ -211,11 +220,33 @@ impl Acceptor {
         &self,
         socket: TcpStream,
         session: Option<Box<Session>>,
+        address: IpAddr,
         place: ConnectionSlot<ClientAddress>,
         member: &mut u64,
     ) -> Result<(), Error> {
         let mut connection = Connection::new(socket, session, self.list.timeouts)?;
-        let theirs = connection.receive_hello()?;
+        // A failed reply is ignored in both rejections, because it would hide their reason.
+        let theirs = match connection.receive_hello() {
+            Err(Error::UsesTls) => {
+                let _ = connection.send_plaintext();
+                return Err(Error::UsesTls);
+            }
+            // Only a member that accepts a connection sends this.
+            Err(Error::SourceAddress(_)) => return Err(Error::NotAHello),
+            received => received?,
+        };
+        if let Some(session) = &connection.session
+            && self.tls.as_ref().is_some_and(|tls| tls.check_address)
+        {
+            if let Err(fault) = session.check_source_address(address) {
+                if Release::from_number(theirs.latest).has_source_mismatch_reply() {
+                    let _ = connection.send_source_mismatch(&fault.detail);
+                }
+                return Err(fault.into());
+            }
+            // The lookups may have used up the time.
+            connection.expect_hello();
+        }
         self.serve(connection, theirs, Some(place), member)
     }
 
@@ -272,10 +303,8 @@ impl Acceptor {
 
     fn log_outcome(&self, address: IpAddr, member: u64, error: Option<Error>) {
         let mut last_errors = self.last_errors.lock().unwrap_or_else(PoisonError::into_inner);
-        let from = (address, member);
         let Some(error) = error else {
-            last_errors.remove(&from);
-            last_errors.remove(&(address, UNKNOWN));
+            last_errors.retain(|(at, of, _)| *at != address || ![member, UNKNOWN].contains(of));
             return;
         };
         if let Error::Io(error) = &error
@@ -285,20 +314,31 @@ impl Acceptor {
             tracing::debug!(%address, %error, "a connection closed before its hello");
             return;
         }
-        let text = error.to_string();
-        // Only this side knows why TLS has failed. A stranger must not be able to raise a condition.
-        if matches!(error, Error::Io(_)) && self.list.is_address(address) {
-            let cause =
-                format!("{} rejects a connection from {address}: {text}", of_member().member());
-            of_member().note(Finding::about(Kind::PeerRejected, address.to_string(), cause));
-        }
-        if last_errors.get(&from) != Some(&text) {
-            let peer = format!("{member:016x}");
-            tracing::warn!(%address, peer, error = text, "rejected a connection from a member");
-            if last_errors.len() >= LAST_ERRORS_MAX {
-                last_errors.clear();
+        let diagnosis = error.diagnosis();
+        // A stranger must not be able to raise a condition. A certificate whose source address is
+        // checked has passed all other checks, and that address is typically not a member's URL.
+        let is_reported = match &error {
+            Error::Certificate(fault) if fault.check == Check::SourceAddress => true,
+            Error::Certificate(_) | Error::NoCertificate | Error::Io(_) => {
+                self.list.is_address(address)
             }
-            last_errors.insert(from, text);
+            Error::NotTls | Error::UsesTls => self.list.is_address(address),
+            _ => false,
+        };
+        if is_reported && error.is_rejection() {
+            let context =
+                format!("{} cannot accept a connection from {address}", of_member().member());
+            // The member that dials knows the names of both, so `coredctl` prefers its report, which it
+            // recognizes by the advice.
+            of_member().note(Finding { advice: None, ..diagnosis.finding(&context, member) });
+        }
+        if last_errors.len() >= LAST_ERRORS_MAX {
+            last_errors.clear();
+        }
+        if last_errors.insert((address, member, diagnosis.text.clone())) {
+            let peer = format!("{member:016x}");
+            let error = diagnosis.text;
+            tracing::warn!(%address, peer, error, "rejected a connection from a member");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 
-use super::error::Error;
+use super::error::{Diagnosis, Error};
 use super::fallback::Fallback;
 use super::socket::Connection;
 
@@ -54,16 +54,9 @@ pub(super) struct Addresses {
     /// The connections with the peer that no core owns; see [`Addresses::register`].
     registered: Mutex<Vec<Weak<TcpStream>>>,
     /// Why the latest dial has failed, unless it has succeeded.
-    failure: Mutex<Option<DialFailure>>,
+    failure: Mutex<Option<Diagnosis>>,
     /// Likewise for the fallback, which is dialed only while the cores have their connections.
-    fallback_failure: Mutex<Option<String>>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct DialFailure {
-    pub(super) text: String,
-    /// See [`Error::is_rejection`].
-    pub(super) is_rejection: bool,
+    fallback_failure: Mutex<Option<Diagnosis>>,
 }
 
 impl Peer {
@@ -142,11 +135,11 @@ impl Addresses {
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn failure(&self) -> MutexGuard<'_, Option<DialFailure>> {
+    pub(super) fn failure(&self) -> MutexGuard<'_, Option<Diagnosis>> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn fallback_failure(&self) -> MutexGuard<'_, Option<String>> {
+    pub(super) fn fallback_failure(&self) -> MutexGuard<'_, Option<Diagnosis>> {
         self.fallback_failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

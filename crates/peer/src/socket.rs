@@ -17,7 +17,27 @@ use super::error::Error;
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-const HTTP_RESPONSE: &[u8] = b"HTTP/";
+/// What the other side may send in place of a hello is told apart by this many bytes, because it can be
+/// shorter than a hello.
+const START_BYTES: usize = 5;
+
+const HTTP_RESPONSE: &[u8; START_BYTES] = b"HTTP/";
+
+/// Starts the reply to a certificate that does not match its source address. The text that says what
+/// was compared follows, [framed](Connection::write_framed).
+const SOURCE_MISMATCH: &[u8; START_BYTES] = b"addr!";
+
+/// The reply of a plaintext listener to a TLS handshake. It only must not look like TLS.
+const PLAINTEXT: &[u8; START_BYTES] = b"plain";
+
+/// The text after [`SOURCE_MISMATCH`] is truncated to this length.
+const DETAIL_CHARS_MAX: usize = 1000;
+
+/// A TLS record starts with its type, here an alert or a handshake, and with the major version.
+const TLS_RECORDS: [&[u8]; 2] = [&[21, 3], &[22, 3]];
+
+/// How the requests start with which etcd sends Raft messages to a member.
+const ETCD_REQUESTS: [&[u8]; 2] = [b"GET /raft/", b"POST /raft"];
 
 /// A blocking connection to a peer. Outside this crate, it is used to copy a checkpoint.
 #[derive(Debug)]
@@ -76,14 +96,39 @@ impl Connection {
 
     pub(super) fn receive_hello(&mut self) -> Result<Hello, Error> {
         let mut bytes = [0; HELLO_BYTES];
-        // The response of an HTTP server can be shorter than a hello.
-        let (start, rest) = bytes.split_at_mut(HTTP_RESPONSE.len());
+        let (start, rest) = bytes.split_at_mut(START_BYTES);
         self.read_exact(start)?;
         if start == HTTP_RESPONSE {
             return Err(Error::Http);
         }
+        if self.session.is_none() && TLS_RECORDS.iter().any(|record| start.starts_with(record)) {
+            return Err(Error::UsesTls);
+        }
+        if self.session.is_some() && start == SOURCE_MISMATCH {
+            let detail = self.read_framed()?;
+            let detail = String::from_utf8_lossy(&detail);
+            let printable = detail.chars().filter(|it| !it.is_control());
+            return Err(Error::SourceAddress(printable.take(DETAIL_CHARS_MAX).collect()));
+        }
         self.read_exact(rest)?;
+        if ETCD_REQUESTS.iter().any(|request| bytes.starts_with(request)) {
+            return Err(Error::Etcd);
+        }
         Hello::decode(&bytes).ok_or(Error::NotAHello)
+    }
+
+    /// Replies to a hello with the reason why the sender's certificate does not match its address. Only
+    /// this side knows the address behind a NAT, and the results of its own lookups.
+    pub(super) fn send_source_mismatch(&mut self, detail: &str) -> io::Result<()> {
+        // The lookups may have used up the time.
+        self.expect_hello();
+        self.write_all(SOURCE_MISMATCH)?;
+        self.write_framed(detail.as_bytes())
+    }
+
+    /// Replies to a TLS handshake, so that the other side sees that this port has no TLS.
+    pub(super) fn send_plaintext(&mut self) -> io::Result<()> {
+        self.write_all(PLAINTEXT)
     }
 
     /// Sends `own`, and returns the reply.
@@ -92,11 +137,13 @@ impl Connection {
     /// exchanged, and if an applicant replies to `Kind::Join` or `Kind::Init`. The caller must still
     /// check `Hello::verdict` and call `Greeter::conclude`.
     pub(super) fn exchange_hellos(&mut self, own: &Hello) -> Result<Hello, Error> {
-        self.send_hello(own)?;
+        // If the other side has already closed the connection, it may have sent a TLS alert that says why.
+        let sent = self.send_hello(own);
         let theirs = self.receive_hello().map_err(|error| match error {
             Error::Io(error) if error.kind() == ErrorKind::TimedOut => Error::Silent,
             error => error,
         })?;
+        sent?;
         match theirs.verdict() {
             Ok(()) | Err(Rejection::UnknownMember) => Ok(theirs),
             Err(Rejection::Applicant) if matches!(own.kind, Kind::Join | Kind::Init) => Ok(theirs),

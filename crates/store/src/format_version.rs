@@ -100,6 +100,11 @@ impl Release {
         self >= V0_8
     }
 
+    /// Whether this release understands the reply to a peer certificate that lacks its source address.
+    pub fn has_source_mismatch_reply(self) -> bool {
+        self >= V0_8
+    }
+
     /// False for the [placeholder](Release::default), and for a version from the history of the log.
     pub fn is_supported(self) -> bool {
         self >= Release::OLDEST

@@ -52,7 +52,13 @@ impl CoordinatorWatch {
         self.seen_leader = health.leader;
         self.was_standby = engine.is_standby();
         let (mut found, unreachable) = links.conditions(&health);
+        let is_explained =
+            found.iter().any(|it| it.kind == Kind::PeerRejected || it.advice.is_some());
         found.extend(self.engine.find(&health, &unreachable, now_ms));
+        // The usual next step names the network, against which there is evidence.
+        if is_explained && let Some(it) = found.iter_mut().find(|it| it.kind == Kind::NoLeader) {
+            it.advice = Some("The other conditions of this member say why it cannot connect.");
+        }
         engine.order().leader().set_behind(found.iter().any(|it| it.kind == Kind::NotFollowing));
         if engine.is_standby() {
             let record = &engine.control().standby.source;

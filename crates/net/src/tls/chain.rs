@@ -19,8 +19,9 @@ use super::policies;
 /// Maximum number of candidate issuers tried per leaf, as in Go. Each costs a signature check.
 const CANDIDATES_MAX: usize = 100;
 
+/// The side of a connection that presents a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub enum Purpose {
     Server,
     Client,
 }

@@ -18,7 +18,7 @@ use super::algorithms::{provider, versions};
 use super::certificate::Certificate;
 use super::chain::{Purpose, Roots};
 use super::files::Revoked;
-use super::{Error, Session, files, hosts};
+use super::{Error, Session, fault, files, hosts};
 
 /// Which server certificates are accepted.
 #[derive(Clone, Copy, Debug)]
@@ -90,7 +90,12 @@ pub fn connect(
     let connection = ClientConnection::new(Arc::new(config), host);
     let mut connection = connection.map_err(io::Error::other)?;
     while connection.is_handshaking() || connection.wants_write() {
-        connection.complete_io(socket)?;
+        if let Err(error) = fault::with_fault(|| connection.complete_io(socket)) {
+            // rustls writes only once after an error, which may leave out the alert that tells the
+            // server the reason.
+            while connection.wants_write() && matches!(connection.write_tls(socket), Ok(1..)) {}
+            return Err(error);
+        }
     }
     Ok(Box::new(Session::new(connection.into(), None)))
 }
@@ -145,16 +150,21 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let leaf = Certificate::parse(end_entity)?;
-        hosts::check_allowed(&leaf, &self.allowed)?;
         let intermediates = Certificate::parse_all(intermediates)?;
-        self.revoked.check(&leaf, &intermediates)?;
-        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
-        roots.verify(&leaf, &intermediates, Purpose::Server, now, &self.algorithms)?;
-        if !hosts::is_for_host(&leaf, &name.to_str()) {
-            let expected = name.to_owned();
-            let presented = leaf.names.iter().map(ToString::to_string).collect();
-            return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
-        }
+        let verify = || {
+            hosts::check_allowed(&leaf, &self.allowed)?;
+            self.revoked.check(&leaf, &intermediates)?;
+            let Some(roots) = &self.roots else { return Ok(()) };
+            roots.verify(&leaf, &intermediates, Purpose::Server, now, &self.algorithms)?;
+            if !hosts::is_for_host(&leaf, &name.to_str()) {
+                let expected = name.to_owned();
+                let presented = leaf.names.iter().map(ToString::to_string).collect();
+                return Err(CertificateError::NotValidForNameContext { expected, presented });
+            }
+            Ok(())
+        };
+        verify()
+            .inspect_err(|error| fault::record(error, &leaf, Purpose::Server, &self.allowed))?;
         Ok(ServerCertVerified::assertion())
     }
 

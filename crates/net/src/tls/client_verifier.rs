@@ -12,7 +12,7 @@ use super::algorithms::provider;
 use super::certificate::Certificate;
 use super::chain::{Purpose, Roots};
 use super::files::Revoked;
-use super::{Error, files, hosts};
+use super::{Error, fault, files, hosts};
 
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
@@ -50,9 +50,13 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         let leaf = Certificate::parse(end_entity)?;
         let others = Certificate::parse_all(intermediates)?;
-        self.roots.verify(&leaf, &others, Purpose::Client, now, &self.algorithms)?;
-        self.revoked.check(&leaf, &others)?;
-        hosts::check_allowed(&leaf, &self.allowed)?;
+        let verify = || {
+            self.roots.verify(&leaf, &others, Purpose::Client, now, &self.algorithms)?;
+            self.revoked.check(&leaf, &others)?;
+            hosts::check_allowed(&leaf, &self.allowed)
+        };
+        verify()
+            .inspect_err(|error| fault::record(error, &leaf, Purpose::Client, &self.allowed))?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -29,6 +29,7 @@ use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use rustls::ServerConnection;
 
+use super::fault::with_fault;
 use super::{Server, Session};
 use crate::fair_queue::{ClientAddress, FairQueue};
 
@@ -275,7 +276,7 @@ impl HandshakeQueues<'_> {
         if handshake.deadline <= Instant::now() {
             return handshake.accepted.fail(TIMED_OUT);
         }
-        let outcome = match handshake.accepted.advance(self.server) {
+        let outcome = match with_fault(|| handshake.accepted.advance(self.server)) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 return self.wait_for_client(key, handshake);
             }
@@ -324,8 +325,7 @@ impl AcceptedConnection {
         while connection.is_handshaking() || connection.wants_write() {
             connection.complete_io(&mut &self.stream)?;
         }
-        let address = self.stream.peer_addr().ok().map(|address| address.ip());
-        let name = server.identify(connection, address).map_err(io::Error::other)?;
+        let name = server.identify(connection).map_err(io::Error::other)?;
         let connection = self.connection.take().expect("just used");
         Ok(Some(Box::new(Session::new((*connection).into(), name))))
     }

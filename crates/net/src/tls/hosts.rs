@@ -1,9 +1,10 @@
 //! Decides whether a certificate is valid for a host name, an address, or the names that the flags
 //! allow.
 
-use std::net::{IpAddr, ToSocketAddrs as _};
+use std::net::IpAddr;
 
 use cored_config::tls::CertificateFilter;
+use rustls::CertificateError;
 
 use super::certificate::Certificate;
 use super::names::Name;
@@ -30,7 +31,7 @@ pub(super) fn is_for_host(certificate: &Certificate<'_>, host: &str) -> bool {
 pub(super) fn check_allowed(
     certificate: &Certificate<'_>,
     allowed: &CertificateFilter,
-) -> Result<(), rustls::Error> {
+) -> Result<(), CertificateError> {
     let is_allowed = match allowed {
         CertificateFilter::All => true,
         CertificateFilter::CommonNames(names) => {
@@ -40,40 +41,11 @@ pub(super) fn check_allowed(
             hosts.iter().any(|host| is_for_host(certificate, host))
         }
     };
-    if is_allowed {
-        Ok(())
-    } else {
-        Err(rustls::Error::General("client certificate authentication failed".into()))
-    }
-}
-
-/// Whether a certificate lists `address`, or a host name that resolves to it. A certificate without
-/// names matches any address. May send DNS queries.
-pub(super) fn is_for_address(certificate: &Certificate<'_>, address: IpAddr) -> bool {
-    let hosts = certificate.names.iter().filter_map(|name| match name {
-        Name::Dns(host) => Some(*host),
-        _ => None,
-    });
-    let hosts: Vec<&str> = hosts.collect();
-    let addresses: Vec<IpAddr> = certificate.names.iter().filter_map(Name::address).collect();
-    if addresses.is_empty() && hosts.is_empty() || addresses.contains(&address) {
-        return true;
-    }
-    let has_address = |host: &&str| {
-        !host.starts_with("*.")
-            && (*host, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == address))
-    };
-    // Matching a wildcard requires a reverse lookup of the address.
-    let suffixes = hosts.iter().filter(|host| host.starts_with("*.")).map(|host| &host[1..]);
-    let suffixes: Vec<&str> = suffixes.collect();
-    let fits = |own: String| suffixes.iter().any(|suffix| own.ends_with(suffix));
-    hosts.iter().any(has_address)
-        || !suffixes.is_empty()
-            && crate::dns::reverse_lookup(address).is_ok_and(|all| all.into_iter().any(fits))
+    if is_allowed { Ok(()) } else { Err(CertificateError::ApplicationVerificationFailure) }
 }
 
 /// Whether a wildcard can match this name.
-fn is_host_name(name: &str) -> bool {
+pub(super) fn is_host_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     name.split('.').all(|it| !it.is_empty() && !it.starts_with('-') && it.bytes().all(is_allowed))
 }

@@ -9,6 +9,7 @@ mod client;
 mod client_verifier;
 mod der;
 mod error;
+mod fault;
 mod files;
 mod handshake;
 mod hosts;
@@ -18,12 +19,15 @@ mod reader;
 mod self_signed;
 mod server;
 mod session;
+mod source_address;
 
 #[cfg(test)]
 mod tests;
 
+pub use chain::Purpose;
 pub use client::{Files, Trust, client, connect, member};
 pub use error::Error;
+pub use fault::{CertificateFault, Check};
 pub use files::{Validity, bundle_validity, chain_validity};
 pub use handshake::{HandshakeCallback, Handshakes, Priority};
 pub use reader::Reader;

@@ -2,7 +2,6 @@
 //! reloads the files if they have changed. If the new files are unusable, the old configuration
 //! stays in effect.
 
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use cored_config::tls::Tls;
@@ -10,13 +9,13 @@ use rustls::pki_types::UnixTime;
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls::server::{Acceptor, ProducesTickets};
 use rustls::sign::SingleCertAndKey;
-use rustls::{CertificateError, HandshakeKind, ServerConfig, ServerConnection};
+use rustls::{HandshakeKind, ServerConfig, ServerConnection};
 
+use super::Error;
 use super::algorithms::{provider, versions};
 use super::certificate::Certificate;
 use super::client_verifier::ClientVerifier;
 use super::files::{self, FileStamp};
-use super::{Error, hosts};
 
 const HTTP1: &[u8] = b"http/1.1";
 
@@ -61,6 +60,12 @@ impl Server {
         Ok(Server { tls, protocols, tickets, loaded })
     }
 
+    /// The settings. If they have `check_address`, the owner of the listener must call
+    /// [`check_source_address`](super::Session::check_source_address) for each session.
+    pub fn settings(&self) -> &Tls {
+        &self.tls
+    }
+
     /// Creates a connection, after reloading any changed files.
     pub(super) fn accept(&self) -> Result<ServerConnection, rustls::Error> {
         let mut loaded = self.loaded.lock().expect("never poisoned");
@@ -82,13 +87,12 @@ impl Server {
         ServerConnection::new(Arc::clone(&loaded.config))
     }
 
-    /// Checks the client at `address` after the handshake, and returns its common name if
+    /// Checks the client after the handshake, and returns its common name if
     /// `--client-cert-auth` is set. rustls does not verify the certificate of a resumed session, so
     /// this function does, against the current CA and revocation files.
     pub(super) fn identify(
         &self,
         connection: &ServerConnection,
-        address: Option<IpAddr>,
     ) -> Result<Option<Arc<str>>, rustls::Error> {
         let clients = self.loaded.lock().expect("never poisoned").clients.clone();
         let Some(clients) = clients else { return Ok(None) };
@@ -98,12 +102,6 @@ impl Server {
             clients.verify_client_cert(certificate, others, UnixTime::now())?;
         }
         let certificate = Certificate::parse(certificate)?;
-        if self.tls.check_address
-            && let Some(address) = address
-            && !hosts::is_for_address(&certificate, address.to_canonical())
-        {
-            return Err(CertificateError::NotValidForName.into());
-        }
         if !self.tls.client_cert_auth {
             return Ok(None);
         }

@@ -2,10 +2,14 @@
 //! ones, and does no I/O except in [`Session::read`].
 
 use std::io::{self, BufRead as _, ErrorKind, Read, Write};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use rustls::Connection;
+
+use super::certificate::Certificate;
+use super::{CertificateFault, source_address};
 
 #[derive(Debug)]
 pub struct Session {
@@ -31,6 +35,15 @@ impl Session {
 
     pub fn has_peer_certificate(&self) -> bool {
         self.connection.peer_certificates().is_some()
+    }
+
+    /// Checks that the client's certificate is for `address`, if the server has required a certificate.
+    /// This may block on DNS for many seconds, so it is not part of the handshake, whose threads all
+    /// clients share.
+    pub fn check_source_address(&self, address: IpAddr) -> Result<(), CertificateFault> {
+        let Some([leaf, ..]) = self.connection.peer_certificates() else { return Ok(()) };
+        let leaf = Certificate::parse(leaf).expect("the verifier has parsed it");
+        source_address::check(&leaf, address)
     }
 
     /// Whether the peer has sent `close_notify`.

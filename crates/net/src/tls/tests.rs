@@ -54,8 +54,13 @@ fn meet(listening: &Tls, connecting: &Tls, host: &'static str) -> io::Result<()>
         talk(&mut connected, &mut session)
     });
     let (mut socket, session) = outcome.recv().expect("an outcome");
-    let outcome =
-        session.and_then(|session| talk(&mut socket, &mut session.expect("a TLS connection")));
+    let outcome = session.and_then(|session| {
+        let mut session = session.expect("a TLS connection");
+        if listening.check_address {
+            session.check_source_address(socket.peer_addr()?.ip()).map_err(io::Error::other)?;
+        }
+        talk(&mut socket, &mut session)
+    });
     drop(socket);
     // With TLS 1.3, the client's handshake finishes before the server has checked its certificate.
     let other = other.join().expect("no panic");
