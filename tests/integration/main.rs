@@ -40,6 +40,7 @@ mod moving_streams;
 mod network;
 mod old_data;
 mod parked_calls;
+mod peer_diagnosis;
 mod priority;
 mod profile;
 mod quota;

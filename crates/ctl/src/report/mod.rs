@@ -2,15 +2,17 @@
 //! problems in plain language.
 //!
 //! ```text
-//! collect    asks the members
-//! verdict    detects problems
-//! status     shows them on one screen, without an archive
-//! machine    this machine's state, and the log tails of its members
-//! archive    writes the .tar.gz file
+//! collect      asks the members
+//! verdict      detects problems
+//! connections  merges the reports of failed connections
+//! status       shows them on one screen, without an archive
+//! machine      this machine's state, and the log tails of its members
+//! archive      writes the .tar.gz file
 //! ```
 
 mod archive;
 mod collect;
+mod connections;
 mod machine;
 pub mod status;
 mod verdict;

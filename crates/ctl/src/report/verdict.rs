@@ -9,6 +9,7 @@ use cored_client::Down;
 use cored_conditions::Kind;
 use serde_json::Value;
 
+use super::connections::{self, ConnectionFailure};
 use crate::links::Links;
 use crate::load::{time, waits};
 use crate::metrics::Sample;
@@ -57,6 +58,8 @@ pub struct Condition {
     pub fails_writes: bool,
     pub is_warning: bool,
     pub is_symptom: bool,
+    /// If set, it is reported together with those of the other members, in place of `text`.
+    pub failure: Option<ConnectionFailure>,
 }
 
 impl Condition {
@@ -68,6 +71,7 @@ impl Condition {
             fails_writes: it["writes_fail"] == true,
             is_warning: it["severity"] == "warning",
             is_symptom: it["is_symptom"] == true,
+            failure: ConnectionFailure::from_json(it),
         }
     }
 
@@ -95,6 +99,10 @@ impl Facts {
     pub fn get(&self, name: &str) -> f64 {
         self.samples.as_ref().and_then(|(_, now)| now.get(name)).unwrap_or_default()
     }
+
+    fn connection_failures(&self) -> impl Iterator<Item = (&str, &ConnectionFailure)> {
+        self.conditions.iter().filter_map(|it| Some((self.name.as_str(), it.failure.as_ref()?)))
+    }
 }
 
 pub struct Verdict {
@@ -113,18 +121,25 @@ pub fn verdict(
 ) -> Verdict {
     let conditions = || members.iter().flat_map(|member| &member.conditions);
     let texts = |is_selected: fn(&Condition) -> bool| {
-        conditions().filter(move |it| is_selected(it)).map(|it| it.text.clone())
+        conditions()
+            .filter(move |it| it.failure.is_none() && is_selected(it))
+            .map(|it| it.text.clone())
     };
     let responding: Vec<&Facts> = members.iter().filter(|it| it.samples.is_some()).collect();
     let backup = backup(&responding, now);
 
     let mut found: Vec<String> = links.two_clusters().into_iter().collect();
     found.extend(texts(|it| !it.is_warning && !it.is_symptom && it.fails_writes));
-    found.extend(texts(|it| !it.is_warning && !it.is_symptom || it.is(Kind::PeerRejected)));
+    found.extend(texts(|it| !it.is_warning && !it.is_symptom));
+    let failures: Vec<_> = members.iter().flat_map(Facts::connection_failures).collect();
+    let merged = connections::merge(&failures);
+    found.extend(merged.rejections);
     found.extend(links.copies());
     found.extend(silent(members));
-    // Members that reject each other do not hear each other, but the network is not the cause.
-    if !conditions().any(|it| it.is(Kind::PeerRejected)) {
+    found.extend(merged.others);
+    // Members that cannot connect do not hear each other, but the network need not be the cause.
+    let ids = || members.iter().filter_map(|it| Some(&it.sample()?.id));
+    if !failures.iter().any(|(_, it)| ids().any(|id| it.explains_silence_of(id))) {
         found.extend(links.faults());
     }
     found.extend(texts(|it| it.is_symptom));
