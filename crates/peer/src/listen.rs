@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use cored_conditions::{Finding, of_member};
+use cored_conditions::{Finding, Kind, of_member};
 use cored_config::tls::Tls;
 use cored_handshake::{self as handshake, Hello};
 use cored_net::fair_queue::ClientAddress;
@@ -304,7 +304,10 @@ impl Acceptor {
     fn log_outcome(&self, address: IpAddr, member: u64, error: Option<Error>) {
         let mut last_errors = self.last_errors.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(error) = error else {
-            last_errors.retain(|(at, of, _)| *at != address || ![member, UNKNOWN].contains(of));
+            // An error without a member ID may be that of another member at this address.
+            let may_last = of_member().get(Kind::PeerRejected).is_some();
+            let is_over = |of: u64| if of == UNKNOWN { !may_last } else { of == member };
+            last_errors.retain(|(at, of, _)| *at != address || !is_over(*of));
             return;
         };
         if let Error::Io(error) = &error
