@@ -3,6 +3,7 @@
 //! do not depend on the machine's speed.
 
 mod imports;
+mod profiles;
 mod style;
 mod terms;
 
