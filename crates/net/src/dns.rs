@@ -15,9 +15,12 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_
 /// Overrides the nameserver, as `IP` or `IP:PORT`.
 const NAMESERVER_VARIABLE: &str = "CORED_NAMESERVER";
 
-/// The C library's defaults: the query timeout, attempts per nameserver, and number of nameservers.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The C library's defaults and limits: the query timeout, attempts per nameserver, and number of
+/// nameservers.
+const TIMEOUT_S: usize = 5;
+const TIMEOUT_S_MAX: usize = 30;
 const ATTEMPTS: usize = 2;
+const ATTEMPTS_MAX: usize = 5;
 const SERVERS_MAX: usize = 3;
 
 const DNS_PORT: u16 = 53;
@@ -42,6 +45,14 @@ pub struct Error {
     name: String,
     server: SocketAddr,
     cause: Cause,
+}
+
+impl Error {
+    pub(crate) fn is_timeout(&self) -> bool {
+        // A blocking socket reports its timeout as `WouldBlock`.
+        let kinds = [io::ErrorKind::TimedOut, io::ErrorKind::WouldBlock];
+        matches!(&self.cause, Cause::Io(error) if kinds.contains(&error.kind()))
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -113,14 +124,17 @@ fn reverse_name(address: IpAddr) -> String {
 /// Calls `query` for each expansion of `name` and each nameserver, until it succeeds.
 fn query_servers<T>(
     name: &str,
-    query: fn(SocketAddr, &str) -> Result<T, Cause>,
+    query: fn(SocketAddr, &str, Duration) -> Result<T, Cause>,
 ) -> Result<T, Error> {
     let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let servers = nameservers(&resolv_conf);
+    let timeout_s = option(&resolv_conf, "timeout:").unwrap_or(TIMEOUT_S).clamp(1, TIMEOUT_S_MAX);
+    let timeout = Duration::from_secs(timeout_s as u64);
+    let attempts = option(&resolv_conf, "attempts:").unwrap_or(ATTEMPTS).clamp(1, ATTEMPTS_MAX);
     let mut last = None;
     for full_name in full_names(name, &resolv_conf) {
-        for server in std::iter::repeat_n(&servers, ATTEMPTS).flatten().copied() {
-            let cause = match query(server, &full_name) {
+        for server in std::iter::repeat_n(&servers, attempts).flatten().copied() {
+            let cause = match query(server, &full_name, timeout) {
                 Ok(found) => return Ok(found),
                 Err(cause) => cause,
             };
@@ -142,23 +156,25 @@ fn full_names(name: &str, resolv_conf: &str) -> Vec<String> {
         return vec![full.to_owned()];
     }
     let mut domains = Vec::new();
-    let mut dots = 1;
     for line in resolv_conf.lines() {
         let mut words = line.split_whitespace();
-        match words.next() {
-            Some("search" | "domain") => domains = words.collect(),
-            Some("options") => {
-                let given = words.find_map(|option| option.strip_prefix("ndots:")?.parse().ok());
-                dots = given.unwrap_or(dots);
-            }
-            _ => {}
+        if matches!(words.next(), Some("search" | "domain")) {
+            domains = words.collect();
         }
     }
+    let dots = option(resolv_conf, "ndots:").unwrap_or(1);
     let with = |domain: &str| format!("{name}.{}", domain.trim_end_matches('.'));
     let mut names: Vec<_> = domains.into_iter().map(with).collect();
     let position = if name.matches('.').count() >= dots { 0 } else { names.len() };
     names.insert(position, name.to_owned());
     names
+}
+
+/// The number after `prefix`, such as `timeout:`, in the `options` lines. The last one counts.
+fn option(resolv_conf: &str, prefix: &str) -> Option<usize> {
+    let lines = resolv_conf.lines().filter_map(|line| line.trim_start().strip_prefix("options"));
+    let mut words = lines.flat_map(str::split_whitespace).rev();
+    words.find_map(|word| word.strip_prefix(prefix)?.parse().ok())
 }
 
 fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
@@ -188,9 +204,9 @@ fn nameserver(text: &str) -> Option<SocketAddr> {
     ip.or_else(|_| text.parse()).ok()
 }
 
-fn query_targets(server: SocketAddr, name: &str) -> Result<Vec<Target>, Cause> {
+fn query_targets(server: SocketAddr, name: &str, timeout: Duration) -> Result<Vec<Target>, Cause> {
     let mut found = Vec::new();
-    for record in query_records(server, name, TYPE::SRV)? {
+    for record in query_records(server, name, TYPE::SRV, timeout)? {
         if let RData::SRV(record) = record {
             let target = Target { host: record.target.to_string(), port: record.port };
             found.push((record.priority, weighted_sort_key(record.weight)?, target));
@@ -200,9 +216,9 @@ fn query_targets(server: SocketAddr, name: &str) -> Result<Vec<Target>, Cause> {
     Ok(found.into_iter().map(|(_, _, target)| target).collect())
 }
 
-fn query_names(server: SocketAddr, name: &str) -> Result<Vec<String>, Cause> {
+fn query_names(server: SocketAddr, name: &str, timeout: Duration) -> Result<Vec<String>, Cause> {
     let mut names = Vec::new();
-    for record in query_records(server, name, TYPE::PTR)? {
+    for record in query_records(server, name, TYPE::PTR, timeout)? {
         if let RData::PTR(record) = record {
             names.push(record.0.to_string());
         }
@@ -212,16 +228,21 @@ fn query_names(server: SocketAddr, name: &str) -> Result<Vec<String>, Cause> {
 
 /// Returns the records of this `kind`, of which there is at least one. The response may also have the
 /// CNAME records that lead to them.
-fn query_records(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<RData<'static>>, Cause> {
+fn query_records(
+    server: SocketAddr,
+    name: &str,
+    kind: TYPE,
+    timeout: Duration,
+) -> Result<Vec<RData<'static>>, Cause> {
     let id = getrandom::u32().map_err(io::Error::other)? as u16;
     let mut query = Packet::new_query(id);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     let name = Name::new(name).map_err(|_| Cause::NotFound)?;
     query.questions.push(Question::new(name, kind.into(), CLASS::IN.into(), false));
     let query = query.build_bytes_vec().map_err(|_| Cause::NotFound)?;
-    let mut response = over_udp(server, &query, id)?;
+    let mut response = over_udp(server, &query, id, timeout)?;
     if is_truncated(&response, id) {
-        response = over_tcp(server, &query)?;
+        response = over_tcp(server, &query, timeout)?;
     }
     let response = parse_response(&response, id).ok_or(Cause::BadResponse)?;
     match response.rcode() {
@@ -257,7 +278,7 @@ fn is_truncated(bytes: &[u8], id: u16) -> bool {
         && header_buffer::has_flags_unchecked(bytes, flags)
 }
 
-fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
+fn over_udp(server: SocketAddr, query: &[u8], id: u16, timeout: Duration) -> io::Result<Vec<u8>> {
     let any: IpAddr = match server {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -266,7 +287,7 @@ fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
     // A connected socket only receives packets from this server.
     socket.connect(server)?;
     socket.send(query)?;
-    let deadline = Instant::now() + QUERY_TIMEOUT;
+    let deadline = Instant::now() + timeout;
     let mut response = vec![0; UDP_BYTES_MAX];
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -288,9 +309,9 @@ fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
 }
 
 /// Retries a query whose UDP response was truncated. Over TCP, messages have a length prefix.
-fn over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let mut socket = TcpStream::connect_timeout(&server, QUERY_TIMEOUT)?;
-    socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
+fn over_tcp(server: SocketAddr, query: &[u8], timeout: Duration) -> io::Result<Vec<u8>> {
+    let mut socket = TcpStream::connect_timeout(&server, timeout)?;
+    socket.set_read_timeout(Some(timeout))?;
     let len = u16::try_from(query.len()).map_err(io::Error::other)?;
     socket.write_all(&[&len.to_be_bytes(), query].concat())?;
     let mut len = [0; 2];
@@ -310,6 +331,7 @@ mod tests {
     use super::*;
 
     const NAME: &str = "_etcd-server._tcp.example.test";
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Builds a response to `query`. Each record is a priority, a weight and a port.
     fn response(query: &[u8], records: &[(u16, u16, u16)], rcode: RCODE) -> Packet<'static> {
@@ -356,7 +378,7 @@ mod tests {
                 socket.write_all(&[&head[..], &reply].concat()).expect("sent");
             }
         });
-        let found = query_targets(server, NAME);
+        let found = query_targets(server, NAME, TIMEOUT);
         serving.join().expect("the server does not panic");
         let found = found.map_err(|cause| cause.to_string())?;
         assert!(found.iter().all(|target| target.host == "a.example.test"));
@@ -403,7 +425,10 @@ mod tests {
         };
         std::thread::scope(|scope| {
             scope.spawn(serve);
-            assert_eq!(query_names(server, "1.0.0.10.in-addr.arpa").expect("found"), names);
+            assert_eq!(
+                query_names(server, "1.0.0.10.in-addr.arpa", TIMEOUT).expect("found"),
+                names
+            );
         });
     }
 
@@ -431,6 +456,21 @@ mod tests {
         let servers = parse_nameservers(text).iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(servers, ["10.0.0.1:53", "[::1]:53"]);
         assert_eq!(nameserver("127.0.0.1:5300").map(|server| server.port()), Some(5300));
+    }
+
+    #[test]
+    fn the_last_value_of_an_option_counts() {
+        let text = "options timeout:3 attempts:4\noptions rotate timeout:1\n# options timeout:9\n";
+        let found = ["timeout:", "attempts:", "ndots:"].map(|prefix| option(text, prefix));
+        assert_eq!(found, [Some(1), Some(4), None]);
+    }
+
+    #[test]
+    fn a_silent_nameserver_is_a_timeout() {
+        let silent = UdpSocket::bind("127.0.0.1:0").expect("a port");
+        let server = silent.local_addr().expect("an address");
+        let cause = query_names(server, NAME, Duration::from_millis(10)).expect_err("no response");
+        assert!(Error { name: NAME.to_owned(), server, cause }.is_timeout());
     }
 
     #[test]
