@@ -6,14 +6,18 @@ use std::time::Duration;
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::Hello;
-use cored_net::tls::Purpose;
+use cored_handshake::{Hello, Kind};
+use cored_net::tls::{Check, Purpose};
 
 use super::error::{Cause, Error};
 use super::socket::Connection;
 
 /// How much of an HTTP response is searched for etcd's header.
 const RESPONSE_BYTES_MAX: u64 = 4096;
+
+/// A process that joins or creates a cluster gives up after a failure, so it retries here while the other
+/// side waits for DNS. Each attempt takes a second, and a query without a response takes ten by default.
+const UNCHECKED_RETRIES: usize = 11;
 
 /// Connects to the first of `urls` that works, and [exchanges hellos](Connection::exchange_hellos).
 /// Calls `resolved` with each URL's addresses.
@@ -59,7 +63,15 @@ pub(super) fn connect(
             };
             let is_etcd =
                 || open(address, host, tls, timeouts).is_ok_and(|it| is_etcd(it, authority));
-            match greet() {
+            let mut greeted = greet();
+            let retries =
+                if matches!(own.kind, Kind::Join | Kind::Init) { UNCHECKED_RETRIES } else { 0 };
+            for _ in 0..retries {
+                if matches!(greeted, Err(Error::SourceAddress(Check::SourceLookup, _))) {
+                    greeted = greet();
+                }
+            }
+            match greeted {
                 Ok(greeted) => return Ok(greeted),
                 Err(Error::Io(error)) if is_disconnect(&error) => fail(Error::Closed),
                 Err(Error::Http) if is_etcd() => fail(Error::Etcd),
@@ -104,7 +116,6 @@ fn is_disconnect(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use cored_handshake::Kind;
     use cored_store::cluster::Members;
 
     use super::*;

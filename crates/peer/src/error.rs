@@ -47,8 +47,8 @@ pub(super) enum Error {
     #[error(transparent)]
     Certificate(#[from] CertificateFault),
     /// What the other side has sent in place of its hello. [`Error::explain`] turns it into a fault.
-    #[error("the other side rejects this member's certificate: {0}")]
-    SourceAddress(String),
+    #[error("the other side rejects this member's certificate: {1}")]
+    SourceAddress(Check, String),
     #[error("cannot resolve {host}: {source}")]
     Lookup { host: String, source: io::Error },
     #[error(
@@ -97,8 +97,8 @@ impl Error {
     pub(super) fn explain(self, own: Option<&Pair>, purpose: Purpose) -> Error {
         let explained = match &self {
             Error::Io(error) => explain_io(error, own, purpose),
-            Error::SourceAddress(detail) => own
-                .and_then(|own| CertificateFault::of_source_address(own, detail.clone()))
+            Error::SourceAddress(check, detail) => own
+                .and_then(|own| CertificateFault::of_source_address(own, *check, detail.clone()))
                 .map(Error::from),
             _ => None,
         };
@@ -148,7 +148,7 @@ impl Error {
             Error::Rejected(_) | Error::Rejects(_) | Error::Files(_) => true,
             Error::NotAHello | Error::Http | Error::Etcd => true,
             Error::NotTls | Error::UsesTls | Error::NoCertificate => true,
-            Error::Certificate(_) | Error::SourceAddress(_) => true,
+            Error::Certificate(_) | Error::SourceAddress(..) => true,
             Error::Io(error) => error.kind() == io::ErrorKind::InvalidData,
             Error::Closed | Error::Silent | Error::Lookup { .. } => false,
         }
@@ -162,7 +162,7 @@ impl Error {
             Error::Io(error) if error.kind() != io::ErrorKind::ConnectionRefused => Cause::Unknown,
             Error::Files(_) | Error::Silent | Error::Lookup { .. } => Cause::Unknown,
             Error::NotTls | Error::UsesTls | Error::NoCertificate => Cause::Unknown,
-            Error::Certificate(_) | Error::SourceAddress(_) => Cause::Unknown,
+            Error::Certificate(_) | Error::SourceAddress(..) => Cause::Unknown,
             _ => Cause::Exit,
         }
     }
@@ -191,6 +191,11 @@ fn advice_for(check: Check) -> Option<&'static str> {
         Check::SourceAddress => {
             "Add the source address to the member's peer certificate, or a name that resolves to \
              it. Behind NAT, start all members with `--peer-skip-client-san-verification`."
+        }
+        Check::SourceLookup => {
+            "DNS is slow or does not respond on the member that rejects the certificate. Check its \
+             nameservers in `/etc/resolv.conf`. A certificate that lists the source address needs \
+             no lookup."
         }
         Check::Host => {
             "Add the host of the member's peer URL to its certificate, or correct the URL."

@@ -232,15 +232,17 @@ impl Acceptor {
                 return Err(Error::UsesTls);
             }
             // Only a member that accepts a connection sends this.
-            Err(Error::SourceAddress(_)) => return Err(Error::NotAHello),
+            Err(Error::SourceAddress(..)) => return Err(Error::NotAHello),
             received => received?,
         };
         if let Some(session) = &connection.session
             && self.tls.as_ref().is_some_and(|tls| tls.check_address)
         {
-            if let Err(fault) = session.check_source_address(address) {
+            // The reply must arrive while the peer still waits for it.
+            let wait = Duration::from_millis(self.list.timeouts.hello_ms / 2);
+            if let Err(fault) = session.check_source_address(address, wait) {
                 if Release::from_number(theirs.latest).has_source_mismatch_reply() {
-                    let _ = connection.send_source_mismatch(&fault.detail);
+                    let _ = connection.send_source_mismatch(&fault);
                 }
                 return Err(fault.into());
             }
@@ -321,7 +323,11 @@ impl Acceptor {
         // A stranger must not be able to raise a condition. A certificate whose source address is
         // checked has passed all other checks, and that address is typically not a member's URL.
         let is_reported = match &error {
-            Error::Certificate(fault) if fault.check == Check::SourceAddress => true,
+            Error::Certificate(fault)
+                if matches!(fault.check, Check::SourceAddress | Check::SourceLookup) =>
+            {
+                true
+            }
             Error::Certificate(_) | Error::NoCertificate | Error::Io(_) => {
                 self.list.is_address(address)
             }
@@ -332,8 +338,11 @@ impl Acceptor {
             let context =
                 format!("{} cannot accept a connection from {address}", of_member().member());
             // The member that dials knows the names of both, so `coredctl` prefers its report, which it
-            // recognizes by the advice.
-            of_member().note(Finding { advice: None, ..diagnosis.finding(&context, member) });
+            // recognizes by the advice. Slow DNS is this member's own fault, and may be over for the peer.
+            let is_dns =
+                matches!(&error, Error::Certificate(it) if it.check == Check::SourceLookup);
+            let advice = if is_dns { diagnosis.advice } else { None };
+            of_member().note(Finding { advice, ..diagnosis.finding(&context, member) });
         }
         if last_errors.len() >= LAST_ERRORS_MAX {
             last_errors.clear();

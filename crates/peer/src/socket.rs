@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::{CLUSTER_INFO_BYTES_MAX, HELLO_BYTES, Hello, Kind, Rejection};
-use cored_net::tls::{self, Session};
+use cored_net::tls::{self, CertificateFault, Check, Session};
 use socket2::{SockRef, TcpKeepalive};
 
 use super::error::Error;
@@ -26,6 +26,9 @@ const HTTP_RESPONSE: &[u8; START_BYTES] = b"HTTP/";
 /// Starts the reply to a certificate that does not match its source address. The text that says what
 /// was compared follows, [framed](Connection::write_framed).
 const SOURCE_MISMATCH: &[u8; START_BYTES] = b"addr!";
+
+/// Replaces [`SOURCE_MISMATCH`] if DNS was too slow to tell.
+const SOURCE_UNCHECKED: &[u8; START_BYTES] = b"addr?";
 
 /// The reply of a plaintext listener to a TLS handshake. It only must not look like TLS.
 const PLAINTEXT: &[u8; START_BYTES] = b"plain";
@@ -104,11 +107,13 @@ impl Connection {
         if self.session.is_none() && TLS_RECORDS.iter().any(|record| start.starts_with(record)) {
             return Err(Error::UsesTls);
         }
-        if self.session.is_some() && start == SOURCE_MISMATCH {
+        if self.session.is_some() && (start == SOURCE_MISMATCH || start == SOURCE_UNCHECKED) {
+            let check =
+                if start == SOURCE_MISMATCH { Check::SourceAddress } else { Check::SourceLookup };
             let detail = self.read_framed()?;
             let detail = String::from_utf8_lossy(&detail);
             let printable = detail.chars().filter(|it| !it.is_control());
-            return Err(Error::SourceAddress(printable.take(DETAIL_CHARS_MAX).collect()));
+            return Err(Error::SourceAddress(check, printable.take(DETAIL_CHARS_MAX).collect()));
         }
         self.read_exact(rest)?;
         if ETCD_REQUESTS.iter().any(|request| bytes.starts_with(request)) {
@@ -119,11 +124,12 @@ impl Connection {
 
     /// Replies to a hello with the reason why the sender's certificate does not match its address. Only
     /// this side knows the address behind a NAT, and the results of its own lookups.
-    pub(super) fn send_source_mismatch(&mut self, detail: &str) -> io::Result<()> {
+    pub(super) fn send_source_mismatch(&mut self, fault: &CertificateFault) -> io::Result<()> {
         // The lookups may have used up the time.
         self.expect_hello();
-        self.write_all(SOURCE_MISMATCH)?;
-        self.write_framed(detail.as_bytes())
+        let is_unchecked = fault.check == Check::SourceLookup;
+        self.write_all(if is_unchecked { SOURCE_UNCHECKED } else { SOURCE_MISMATCH })?;
+        self.write_framed(fault.detail.as_bytes())
     }
 
     /// Replies to a TLS handshake, so that the other side sees that this port has no TLS.

@@ -29,6 +29,8 @@ thread_local! {
 pub enum Check {
     /// It is for the address from which the connection comes.
     SourceAddress,
+    /// The DNS lookups for [`Check::SourceAddress`] finish in time.
+    SourceLookup,
     /// It is for the host that was dialed.
     Host,
     /// A trusted CA has signed it.
@@ -84,11 +86,11 @@ impl CertificateFault {
     }
 
     /// The fault that the other side has found in `own` with [`check_source_address`], given the
-    /// `detail` that it has sent. Returns `None` if the file has become unreadable.
+    /// `check` and `detail` that it has sent. Returns `None` if the file has become unreadable.
     ///
     /// [`check_source_address`]: super::Session::check_source_address
-    pub fn of_source_address(own: &Pair, detail: String) -> Option<CertificateFault> {
-        CertificateFault::of_own(own, Check::SourceAddress, |_| detail)
+    pub fn of_source_address(own: &Pair, check: Check, detail: String) -> Option<CertificateFault> {
+        CertificateFault::of_own(own, check, |_| detail)
     }
 
     fn of_own(
@@ -174,7 +176,7 @@ fn explain(check: Check, leaf: &Certificate<'_>, purpose: Purpose) -> Option<Str
         }
         Check::Revocation => "it, or a CA of its chain, is revoked".to_owned(),
         Check::AllowedName => "it has none of the allowed names".to_owned(),
-        Check::SourceAddress | Check::Host | Check::Other => return None,
+        Check::SourceAddress | Check::SourceLookup | Check::Host | Check::Other => return None,
     })
 }
 

@@ -4,6 +4,7 @@
 use std::io::{self, BufRead as _, ErrorKind, Read, Write};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use rustls::Connection;
@@ -38,12 +39,16 @@ impl Session {
     }
 
     /// Checks that the client's certificate is for `address`, if the server has required a certificate.
-    /// This may block on DNS for many seconds, so it is not part of the handshake, whose threads all
-    /// clients share.
-    pub fn check_source_address(&self, address: IpAddr) -> Result<(), CertificateFault> {
+    /// This blocks on DNS for up to `wait`, so it is not part of the handshake, whose threads all
+    /// clients share. If DNS takes longer, the check fails, and a later one can use the lookups.
+    pub fn check_source_address(
+        &self,
+        address: IpAddr,
+        wait: Duration,
+    ) -> Result<(), CertificateFault> {
         let Some([leaf, ..]) = self.connection.peer_certificates() else { return Ok(()) };
         let leaf = Certificate::parse(leaf).expect("the verifier has parsed it");
-        source_address::check(&leaf, address)
+        source_address::check(&leaf, address, wait)
     }
 
     /// Whether the peer has sent `close_notify`.

@@ -57,7 +57,9 @@ fn meet(listening: &Tls, connecting: &Tls, host: &'static str) -> io::Result<()>
     let outcome = session.and_then(|session| {
         let mut session = session.expect("a TLS connection");
         if listening.check_address {
-            session.check_source_address(socket.peer_addr()?.ip()).map_err(io::Error::other)?;
+            session
+                .check_source_address(socket.peer_addr()?.ip(), std::time::Duration::from_secs(600))
+                .map_err(io::Error::other)?;
         }
         talk(&mut socket, &mut session)
     });
