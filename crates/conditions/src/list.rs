@@ -66,14 +66,31 @@ impl Finding {
         Finding::about(kind, "", cause)
     }
 
-    pub fn about(kind: Kind, subject: impl Into<String>, mut cause: String) -> Finding {
+    /// Escapes control characters. Both texts may quote another machine, and are shown on terminals.
+    pub fn about(kind: Kind, subject: impl Into<String>, cause: String) -> Finding {
+        let mut cause = printable(cause);
         cause.truncate(cause.floor_char_boundary(CAUSE_BYTES_MAX));
-        Finding { kind, subject: subject.into(), cause, alarm: None, advice: None }
+        Finding { kind, subject: printable(subject.into()), cause, alarm: None, advice: None }
     }
 
     fn next_step(&self) -> &'static str {
         self.advice.unwrap_or(self.kind.next_step())
     }
+}
+
+fn printable(text: String) -> String {
+    if !text.contains(char::is_control) {
+        return text;
+    }
+    let mut escaped = String::new();
+    for character in text.chars() {
+        if character.is_control() {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
 }
 
 /// A finding, and since when it holds.
@@ -289,6 +306,13 @@ mod tests {
         assert_eq!(list.all()[1].set_ms, 0);
         list.update_at(Reporter::Coordinator, Vec::new(), 10);
         assert_eq!(causes(list.all()), ["slower"]);
+    }
+
+    #[test]
+    fn a_finding_has_no_control_characters() {
+        let found = Finding::about(Kind::PeerRejected, "a\n", "é\x1b[2J\u{9b} \"b\"".to_owned());
+        assert_eq!(found.subject, r"a\n");
+        assert_eq!(found.cause, r#"é\u{1b}[2J\u{9b} "b""#);
     }
 
     #[test]
