@@ -112,7 +112,7 @@ impl Error {
 
     fn fault(&self) -> String {
         match self {
-            Error::Certificate(fault) => fault.certificate.clone(),
+            Error::Certificate(fault) => fault.subject(),
             Error::Rejected(rejection) | Error::Rejects(rejection) => format!("{rejection:?}"),
             Error::NotTls | Error::UsesTls => "the scheme of a peer URL".to_owned(),
             Error::Http => "an HTTP server".to_owned(),

@@ -40,6 +40,13 @@ impl ConnectionFailure {
         self.next != self.kind.next_step()
     }
 
+    /// Whether its subject is `subject`, or a part of it, which follows a colon. For example, the member
+    /// that dials knows which host a certificate lacks. The other one knows only the certificate.
+    fn is_about(&self, subject: &str) -> bool {
+        let rest = self.subject.strip_prefix(subject);
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(": "))
+    }
+
     /// Whether it explains why a member does not hear the one with this hexadecimal ID.
     pub fn explains_silence_of(&self, id: &str) -> bool {
         self.kind == Kind::PeerRejected || self.subject == format!("{id:0>16}")
@@ -76,7 +83,7 @@ pub fn merge(failures: &[(&str, &ConnectionFailure)]) -> Findings {
         let failure = if failure.has_advice() {
             failure
         } else {
-            reports.find(|it| it.subject == failure.subject && it.has_advice()).unwrap_or(failure)
+            reports.find(|it| it.is_about(&failure.subject) && it.has_advice()).unwrap_or(failure)
         };
         let group = groups.entry((failure.kind, &failure.next)).or_default();
         group.reporters.insert(member);
@@ -153,6 +160,19 @@ mod tests {
         assert_eq!(found.rejections, expected);
         assert!(found.others.is_empty());
         assert_eq!(merge(&all[5..]).others, ["a has no leader."]);
+    }
+
+    #[test]
+    fn all_hosts_that_a_shared_certificate_lacks_are_named() {
+        let usual = Kind::PeerRejected.next_step();
+        let all = [
+            ("a", failure(Kind::PeerRejected, "C: b", "C lacks b", "Add it.")),
+            ("a", failure(Kind::PeerRejected, "C: c", "C lacks c", "Add it.")),
+            ("b", failure(Kind::PeerRejected, "C: c", "C lacks c", "Add it.")),
+            ("c", failure(Kind::PeerRejected, "C", "C is rejected for some reason", usual)),
+        ];
+        let all = all.each_ref().map(|(member, it)| (*member, it.as_ref().expect("a failure")));
+        assert_eq!(merge(&all).rejections, ["C lacks b. C lacks c. This affects a, b, c. Add it."]);
     }
 
     #[test]

@@ -67,6 +67,17 @@ impl fmt::Display for CertificateFault {
 impl std::error::Error for CertificateFault {}
 
 impl CertificateFault {
+    /// Identifies the fault in the same words on both sides. Members may share a certificate, which can
+    /// then lack several addresses or hosts, so the missing one follows after a colon. The results of
+    /// lookups are left out, because they differ between members.
+    pub fn subject(&self) -> String {
+        if !matches!(self.check, Check::SourceAddress | Check::SourceLookup | Check::Host) {
+            return self.certificate.clone();
+        }
+        let compared = self.detail.split_once(" (").map_or(&*self.detail, |(start, _)| start);
+        format!("{}: {compared}", self.certificate)
+    }
+
     /// Explains an alert about `own`, which this side has presented for `purpose`. Returns `None` if
     /// the alert is not about a certificate, or the file has become unreadable.
     pub fn of_alert(alert: AlertDescription, own: &Pair, purpose: Purpose) -> Option<Self> {
@@ -211,4 +222,20 @@ pub(super) fn list(items: &[impl fmt::Display]) -> String {
         text.extend(item.to_string().chars().take(LIST_BYTES_MAX));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_address_that_a_certificate_lacks_is_a_subject() {
+        let subject = |check, detail: &str| {
+            let certificate = "C".to_owned();
+            CertificateFault { check, certificate, detail: detail.into(), is_own: false }.subject()
+        };
+        assert_eq!(subject(Check::SourceAddress, "no 10.0.0.1 (lookups)"), "C: no 10.0.0.1");
+        assert_eq!(subject(Check::Host, "no a.test"), "C: no a.test");
+        assert_eq!(subject(Check::Issuer, "foreign"), "C");
+    }
 }
