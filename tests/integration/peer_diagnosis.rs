@@ -129,6 +129,28 @@ fn one_faulty_certificate_is_one_finding_and_both_sides_log_the_reason() {
 }
 
 #[test]
+fn a_member_that_could_never_join_is_asked_at_its_endpoint() {
+    let directory = common::directory();
+    let authority = Authority::new(directory.path(), "authority");
+    let good = authority.issue("good");
+    let foreign = Authority::new(directory.path(), "other").issue("foreign");
+    let members = start(&["https://127.0.0.1"; 3], |at, _| {
+        tls_flags([&good, &good, &foreign][at], &authority.file)
+    });
+    let ports: Vec<u16> = members.iter().map(|it| it.place.client).collect();
+    wait_until("the others have a leader, and m2's own conditions are shown", || {
+        let (Ok(text) | Err(text)) = ctl::run(&ports, &["status", "-w", "json"]);
+        let status: Value = text.parse().unwrap_or_default();
+        let member = &status["members"][2];
+        let mut conditions = member["conditions"].as_array().into_iter().flatten();
+        status["writes_fail"] == false
+            && member["name"] == "m2"
+            && conditions.any(|it| it == "peer_rejected")
+            && !text.contains("has not joined yet")
+    });
+}
+
+#[test]
 fn a_peer_url_with_the_wrong_scheme_is_named_on_both_sides() {
     let directory = common::directory();
     let authority = Authority::new(directory.path(), "authority");

@@ -41,7 +41,7 @@ pub struct ClusterReport {
     pub members: Vec<Member>,
     /// One for each member, or for each endpoint if none has listed the members.
     pub found: Vec<MemberReport>,
-    /// The `--endpoints` that have not listed the members.
+    /// The `--endpoints` that have not listed the members, and belong to no known member.
     pub failed_endpoints: Vec<String>,
 }
 
@@ -94,14 +94,19 @@ pub async fn collect(client: &Client, depth: Depth) -> ClusterReport {
 /// Prefers `--endpoints`, because a member's advertised URLs may be unreachable from here.
 async fn find_targets(client: &Client) -> Targets {
     let request = MemberListRequest::default();
-    let list = async |endpoint: &String| client.only(endpoint).call(&request).await;
+    let list = async |endpoint: &String| {
+        let client = client.only(endpoint);
+        zip(client.call(&request), peer_urls(&client)).await
+    };
     let endpoints = &client.settings().endpoints;
     let mut members = Vec::<Member>::new();
     let mut given = Vec::new();
     let mut failed = Vec::new();
-    for (endpoint, listed) in endpoints.iter().zip(all(endpoints.iter().map(&list)).await) {
+    for (endpoint, (listed, peer_urls)) in
+        endpoints.iter().zip(all(endpoints.iter().map(&list)).await)
+    {
         let Ok(listed) = listed else {
-            failed.push(endpoint.clone());
+            failed.push((endpoint, peer_urls));
             continue;
         };
         given.push((listed.header.unwrap_or_default().member_id, endpoint));
@@ -110,6 +115,19 @@ async fn find_targets(client: &Client) -> Targets {
     // A member that lags may not know a new member's name and client URLs yet.
     members.sort_by_key(|member| (member.id, member.client_ur_ls.is_empty()));
     members.dedup_by_key(|member| member.id);
+    // A member that has never reached the others lists no members, and has announced no client URL. Only
+    // its own conditions say why.
+    let mut failed_endpoints = Vec::new();
+    for (endpoint, peer_urls) in failed {
+        let is_there = |member: &&Member| {
+            member.client_ur_ls.is_empty()
+                && member.peer_ur_ls.iter().any(|url| peer_urls.contains(url))
+        };
+        match members.iter().find(is_there) {
+            Some(member) => given.push((member.id, endpoint)),
+            None => failed_endpoints.push(endpoint.clone()),
+        }
+    }
     let target = |member: &Member| {
         let reached = given.iter().find(|(id, _)| *id == member.id).map(|(_, endpoint)| *endpoint);
         // A member that has never joined has no URL.
@@ -127,7 +145,14 @@ async fn find_targets(client: &Client) -> Targets {
         }
     }
     targets.sort_by(|a, b| (&a.name, &a.endpoint).cmp(&(&b.name, &b.endpoint)));
-    Targets { members, targets, failed_endpoints: failed }
+    Targets { members, targets, failed_endpoints }
+}
+
+/// The peer URLs that the process at an endpoint advertises. It serves them even while it starts.
+async fn peer_urls(client: &Client) -> Vec<String> {
+    let page = page(client, cored_conditions::PATH).await.unwrap_or_default();
+    let page: Value = serde_json::from_str(&page).unwrap_or_default();
+    serde_json::from_value(page["peer_urls"].clone()).unwrap_or_default()
 }
 
 /// One sample describes the last second or two. A link looks broken in it if a member has only just
