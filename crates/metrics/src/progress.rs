@@ -11,6 +11,7 @@
 //! ```
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use cored_store::types::{Position, Revision};
@@ -19,6 +20,9 @@ use crate::waits::Wait;
 
 /// Samples kept per core. They cover at least four seconds, and take 512 KiB.
 const SAMPLES_MAX: usize = 4096;
+
+/// Pauses kept per core. Each lasts at least 100 ms, so they cover more time than the samples must.
+const PAUSES_MAX: usize = 64;
 
 /// Turns closer together than this share a sample.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
@@ -60,6 +64,8 @@ pub struct Progress {
     samples: VecDeque<ProgressSample>,
     /// The last entry of `samples` is overwritten until then.
     next_due: Option<Instant>,
+    /// The latest periods in which the core did not run, for example after SIGSTOP.
+    pauses: VecDeque<Range<Instant>>,
 }
 
 impl Progress {
@@ -77,6 +83,22 @@ impl Progress {
         }
         self.next_due = Some(sample.at + SAMPLE_INTERVAL);
         self.samples.push_back(sample);
+    }
+
+    /// `pause` must end after all earlier ones.
+    pub fn record_pause(&mut self, pause: Range<Instant>) {
+        if self.pauses.len() == PAUSES_MAX {
+            self.pauses.pop_front();
+        }
+        self.pauses.push_back(pause);
+    }
+
+    /// For how much of `period` the core did not run.
+    pub fn paused(&self, period: Range<Instant>) -> Duration {
+        let overlap = |pause: &Range<Instant>| {
+            pause.end.min(period.end).saturating_duration_since(pause.start.max(period.start))
+        };
+        self.pauses.iter().rev().take_while(|pause| pause.end > period.start).map(overlap).sum()
     }
 
     /// The first sample that satisfies `holds`, beginning with the state at `from`. All later ones

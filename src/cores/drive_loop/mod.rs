@@ -227,7 +227,7 @@ impl<D: Disk> DriveLoop<D> {
     fn turn(&mut self, began: Instant, now_ms: u64) -> Result<(), cored_wal::Error> {
         self.parts.engine.begin();
         if now_ms > self.turned_ms + pauses::PAUSE_MS_MIN {
-            self.skip_pause(now_ms);
+            self.skip_pause(began, now_ms);
         }
         self.turned_ms = now_ms;
         self.take_durable(began, now_ms)?;

@@ -12,6 +12,9 @@
 //! A core has a turn at least once per tick, so a much longer gap between two turns is a *pause*.
 //! Leases, tokens and the timeouts of requests are promises about real time, and do count pauses.
 
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
 use cored_engine::Input;
 use cored_wal::Disk;
 
@@ -22,13 +25,18 @@ use super::DriveLoop;
 pub(super) const PAUSE_MS_MIN: u64 = 100;
 
 impl<D: Disk> DriveLoop<D> {
-    /// Called before the turn at `now_ms`, if the last one began more than [`PAUSE_MS_MIN`] earlier.
+    /// Called before the turn that `began` at `now_ms`, if the last one began more than [`PAUSE_MS_MIN`]
+    /// earlier.
     #[cold]
-    pub(super) fn skip_pause(&mut self, now_ms: u64) {
+    pub(super) fn skip_pause(&mut self, began: Instant, now_ms: u64) {
         let parts = &mut self.parts;
         let pause_ms = (now_ms - self.turned_ms).saturating_sub(parts.engine.tick_interval_ms());
         if pause_ms < PAUSE_MS_MIN {
             return;
+        }
+        if let Some(start) = began.checked_sub(Duration::from_millis(now_ms - self.turned_ms)) {
+            let progress = &parts.metrics.progress;
+            progress.lock().unwrap_or_else(PoisonError::into_inner).record_pause(start..began);
         }
         self.writes.discard_latencies();
         parts.log.skip_pause(pause_ms, now_ms);

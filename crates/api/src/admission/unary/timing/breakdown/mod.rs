@@ -179,7 +179,9 @@ impl<'a> Breakdown<'a> {
     }
 
     /// Charges the time until `event`, or all that is left without one. The event may have happened
-    /// any time while its core was occupied, so that part is charged to the core.
+    /// any time while its core was occupied, so that part is charged to the core. So is a pause of
+    /// the request's core: the disk's write was stopped with the process, and completes only some turns
+    /// after the pause.
     fn charge(&mut self, cause: Wait, event: Option<ProgressSample>) {
         let (noticed, occupied_us) = event.map_or((self.ended, 0), |it| (it.at, it.occupied_us));
         let occupied = Duration::from_micros(occupied_us.into());
@@ -187,7 +189,10 @@ impl<'a> Breakdown<'a> {
         for (cause, until) in [(cause, happened), (Wait::Core, noticed)] {
             let from = self.at;
             self.skip_to(until);
-            self.waits[cause] += self.at - from;
+            let waited = self.at - from;
+            let paused = timeline(self.own).paused(from..self.at).min(waited);
+            self.waits[cause] += waited - paused;
+            self.waits[Wait::Core] += paused;
         }
     }
 

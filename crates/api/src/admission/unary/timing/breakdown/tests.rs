@@ -144,6 +144,19 @@ fn a_core_that_notices_a_completed_write_late_is_to_blame() {
 }
 
 #[test]
+fn a_pause_is_not_charged_to_a_write_that_completes_some_turns_later() {
+    let mut member = Member::new(true, false);
+    member.dequeue(0);
+    member.log(12);
+    for (from, to) in [(1, 5), (15, 95)] {
+        timeline(&member.cores[0]).record_pause(member.time(from)..member.time(to));
+    }
+    member.turn(1, 95, |it| it.occupied_us = 80_000);
+    member.turn(1, 97, |it| it.durable = 1);
+    assert_eq!(member.put(), "disk 5, core 85");
+}
+
+#[test]
 fn a_request_that_is_never_dequeued_waits_for_its_core() {
     assert_eq!(Member::leader().failed_put(), "core 90");
 }
