@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::common::auth::{PASSWORD, enable_for_tenants};
 use crate::common::cluster::Cluster;
+use crate::common::dns::nameserver;
 use crate::common::http::{b64, text};
 use crate::common::wait::{TIMEOUT, wait_until};
 use crate::common::{Process, Server, ctl, free_port};
@@ -135,6 +136,19 @@ fn a_flag_takes_precedence_over_its_variable() {
     // The user is meant for another cluster. This one has no authentication.
     let variables = [("ETCDCTL_USER", "root:secret"), ("ETCDCTL_CACERT", "")];
     run(loadgen(free_port(), &line).envs(variables));
+}
+
+#[test]
+fn explicit_endpoints_take_precedence_over_a_discovery_variable() {
+    let named = Server::start();
+    let discovered = Server::start();
+    let records = vec![("_etcd-client._tcp.example.test", vec![discovered.port()])];
+    let line = format!("fill --keys 1 --keep --endpoints 127.0.0.1:{}", named.port());
+    let mut command = loadgen(free_port(), &line);
+    command.env("CORED_NAMESERVER", nameserver(records).to_string());
+    run(command.env("ETCDCTL_DISCOVERY_SRV", "example.test"));
+    assert_eq!(keys(&named, 0).len(), 1);
+    assert!(keys(&discovered, 0).is_empty());
 }
 
 #[test]

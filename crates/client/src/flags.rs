@@ -76,7 +76,11 @@ impl ConnectionFlags {
         &self,
         ask_password: impl FnOnce() -> Result<String, E>,
     ) -> Result<Settings, E> {
-        let domain = self.discovery_srv.clone().or_else(|| variable("discovery-srv"));
+        let mut domain = self.discovery_srv.clone();
+        // Both flags name the cluster, so either one takes precedence over both variables.
+        if domain.is_none() && self.endpoints.is_empty() {
+            domain = variable("discovery-srv");
+        }
         let domain = domain.filter(|domain| !domain.is_empty());
         let insecure = given(self.insecure_discovery, "insecure-discovery", go::parse_bool)?;
         let insecure = insecure.unwrap_or(true);
