@@ -56,8 +56,7 @@ impl WorkloadName {
             WorkloadName::K8sNodes => (
                 WorkloadName::Mix,
                 "--mix txn-cas=95,range=5 --rate 500 --clients 5000 --keys 5000 --key-space own \
-                 --key-size 40 --val-size 500 \
-                 --warmup 10s --duration 30s"
+                 --val-size 500 --warmup 10s --duration 30s"
                     .to_owned(),
             ),
             // The warm-up puts the second compaction into the window.

@@ -124,9 +124,10 @@ fn invalid_arguments_are_rejected() {
 fn every_preset_runs_and_its_flags_can_be_changed() {
     let presets = WorkloadName::value_variants().iter().filter(|name| name.preset().is_some());
     assert!(presets.clone().count() > 0);
+    let prefix = "long/".repeat(20);
     for preset in presets {
         let name = preset.to_possible_value().unwrap();
-        let result = job(&format!("{} --keys 777", name.get_name()));
+        let result = job(&format!("{} --keys 777 --key-prefix {prefix}", name.get_name()));
         let job = result.unwrap_or_else(|error| panic!("{preset:?}: {error}"));
         assert_eq!(job.plan.settings.picker.count(), 777);
     }
