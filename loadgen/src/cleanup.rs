@@ -20,17 +20,18 @@ pub async fn check_access(client: &Client, prefix: &str) -> Result<(), Error> {
     call(client, &first_batch(prefix)).await.map(drop)
 }
 
-/// Deletes all keys under `prefix`, which ends with `/`.
-pub async fn delete_keys(client: &Client, prefix: &str) -> Result<(), Error> {
+/// Deletes all keys under `prefix`, which ends with `/`. Returns their number.
+pub async fn delete_keys(client: &Client, prefix: &str) -> Result<i64, Error> {
     let list = first_batch(prefix);
+    let mut deleted = 0;
     // Each batch is listed from the start of the prefix. That also finds a write that had timed
     // out, and was applied after an earlier batch.
     while let Some(last) = call(client, &list).await?.kvs.pop() {
         let range_end = [&last.key[..], b"\0"].concat().into();
         let delete = DeleteRangeRequest { key: list.key.clone(), range_end, prev_kv: false };
-        call(client, &delete).await?;
+        deleted += call(client, &delete).await?.deleted;
     }
-    Ok(())
+    Ok(deleted)
 }
 
 /// Revokes those of the leases that have not expired.

@@ -1,6 +1,7 @@
 //! The `cored-loadgen` binary: parses the command line, runs the load, optionally verifies it,
 //! prints the result, and removes the load's keys.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
@@ -66,14 +67,19 @@ enum Error {
 impl Error {
     /// Prints the error, and returns its exit code.
     fn print(&self) -> u8 {
-        // `eprintln!` would panic once the terminal is gone, before the keys are removed.
-        drop(writeln!(io::stderr(), "cored-loadgen: {self}"));
+        say(self);
         match self {
             Error::Usage(_) => EXIT_USAGE,
             Error::Run(RunError::Stopped) => EXIT_STOPPED,
             _ => EXIT_UNABLE,
         }
     }
+}
+
+/// Prints a line on stderr, also with --quiet.
+fn say(message: impl Display) {
+    // `eprintln!` would panic once the terminal is gone, before the keys are removed.
+    drop(writeln!(io::stderr(), "cored-loadgen: {message}"));
 }
 
 fn machine_error(what: &'static str) -> impl FnOnce(io::Error) -> RunError {
@@ -157,8 +163,11 @@ async fn clean_up(args: &Args, client: &Client) -> Result<(), Error> {
         return Ok(());
     }
     if let Some(prefix) = args.own_prefix() {
-        let deleted = cleanup::delete_keys(client, &prefix).await;
-        deleted.map_err(|source| Error::KeysLeft { prefix, source })?;
+        match cleanup::delete_keys(client, &prefix).await {
+            Ok(0) => {}
+            Ok(keys) => say(format!("removed {keys} keys under {prefix:?}; --keep keeps them")),
+            Err(source) => return Err(Error::KeysLeft { prefix, source }),
+        }
     }
     let leases = args.invocation.leases().clone();
     cleanup::revoke_leases(client, &leases).await.map_err(Error::LeasesLeft)

@@ -15,6 +15,7 @@ use crate::sweep::Sweep;
 use crate::usage::machine;
 use crate::verify::Verdict;
 use crate::worker::Pacing;
+use crate::workload::Kind;
 
 /// The exit code if a guarantee was violated.
 pub const EXIT_BROKEN: u8 = 4;
@@ -210,12 +211,10 @@ impl Report<'_> {
                 outcome.unsent
             );
         }
-        let is_range = |(name, kind): &(_, KindRecord)| *name == "range" && kind.ok > 0;
-        // With `--cheap`, the keys are not counted.
-        if !self.job.plan.is_cheap && self.rows().iter().any(|row| is_range(row) && row.1.keys == 0)
-        {
+        if self.has_started_without_keys() {
             out.push_str(
-                "no range found a key: run the fill load first, and pass --keep to both\n",
+                "the load started without keys: to use existing ones, run the fill load first, \
+                 and pass --keep to both\n",
             );
         }
         if self.is_behind() {
@@ -242,6 +241,21 @@ impl Report<'_> {
                 let _ = writeln!(out, "  {example}");
             }
         }
+    }
+
+    /// Whether the load reads or deletes keys, and none existed at its start.
+    fn has_started_without_keys(&self) -> bool {
+        let plan = &self.job.plan;
+        if plan.is_prefix_new {
+            return plan
+                .settings
+                .mix
+                .kinds()
+                .any(|kind| matches!(kind, Kind::Range | Kind::Delete));
+        }
+        let is_range = |(name, kind): &(_, KindRecord)| *name == "range" && kind.ok > 0;
+        // With `--cheap`, the keys are not counted.
+        !plan.is_cheap && self.rows().iter().any(|row| is_range(row) && row.1.keys == 0)
     }
 
     /// The machine-readable result. Field names include their units.

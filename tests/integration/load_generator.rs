@@ -130,6 +130,21 @@ fn kept_keys_are_found_by_later_runs() {
 }
 
 #[test]
+fn a_load_without_keep_says_that_it_neither_leaves_keys_nor_finds_any() {
+    let server = Server::start();
+    let run = |line| run(&mut loadgen(server.port(), line));
+    let output = run("fill --keys 2");
+    assert!(output.contains("removed 2 keys") && output.contains("--keep keeps them"), "{output}");
+    let hint = "pass --keep to both";
+    assert!(run("range --keys 2 --requests 5").contains(hint));
+    assert!(!run("fill --keys 2 --keep").contains("removed"));
+    assert!(run("ycsb-a --keys 2 --requests 50").contains(hint));
+    assert!(run("delete --keys 2 --requests 5").contains(hint));
+    assert!(!run("ycsb-a --keys 2 --requests 50 --keep").contains(hint));
+    assert!(!run("put --keys 2 --requests 5").contains(hint));
+}
+
+#[test]
 fn a_flag_takes_precedence_over_its_variable() {
     let server = Server::start();
     let line = format!("put --requests 1 --endpoints http://127.0.0.1:{}", server.port());

@@ -313,6 +313,7 @@ impl Args {
             lease_ttl_s: self.lease_ttl.max(lease_ttl_for(self.rate, clients, &settings.mix)),
             settings,
             prefix: self.prefix(),
+            is_prefix_new: self.own_prefix().is_some(),
             invocation: Arc::clone(&self.invocation),
         };
         let watch =
