@@ -3,14 +3,22 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+/// Why a load stopped early, although it had no error of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StopReason {
+    #[error("stopped by a signal")]
+    Signal,
+}
 
 #[derive(Debug)]
 pub struct Invocation {
     /// A random ID, which gives the invocation a key prefix that nobody else uses.
     pub id: u32,
-    /// Once it is set, clients send no further requests. A signal or an error sets it.
+    /// Once it is set, clients send no further requests. An error or a [`StopReason`] sets it.
     pub stop: Arc<AtomicBool>,
+    stop_reason: OnceLock<StopReason>,
     leases: Mutex<Vec<i64>>,
 }
 
@@ -18,11 +26,26 @@ impl Default for Invocation {
     fn default() -> Invocation {
         // Independent of --seed: two invocations with the same flags must not share keys.
         let id = RandomState::new().hash_one(()) as u32;
-        Invocation { id, stop: Arc::default(), leases: Mutex::default() }
+        Invocation {
+            id,
+            stop: Arc::default(),
+            stop_reason: OnceLock::new(),
+            leases: Mutex::default(),
+        }
     }
 }
 
 impl Invocation {
+    /// Stops the load. Only the first reason is kept.
+    pub fn stop_for(&self, reason: StopReason) {
+        self.stop_reason.get_or_init(|| reason);
+        self.stop.store(true, Ordering::Release);
+    }
+
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        self.stop_reason.get().copied()
+    }
+
     pub fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }

@@ -3,11 +3,12 @@
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read as _, Write};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::thread;
 use std::time::Duration;
 
 use cored_client::Client;
@@ -16,6 +17,7 @@ use cored_loadgen::baseline::Baseline;
 use cored_loadgen::cleanup;
 use cored_loadgen::client::CallError;
 use cored_loadgen::hlog::Hlog;
+use cored_loadgen::invocation::StopReason;
 use cored_loadgen::page::page;
 use cored_loadgen::readback::{ReadBackPlan, read_back};
 use cored_loadgen::report::{EXIT_BROKEN, Report};
@@ -27,7 +29,7 @@ use cored_loadgen::verify::Verdict;
 use cored_loadgen::workload::Tag;
 use procfs::process::Process;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::flag;
+use signal_hook::low_level::pipe;
 
 const EXIT_UNABLE: u8 = 1;
 /// Invalid command line. clap uses the same code.
@@ -70,7 +72,7 @@ impl Error {
         say(self);
         match self {
             Error::Usage(_) => EXIT_USAGE,
-            Error::Run(RunError::Stopped) => EXIT_STOPPED,
+            Error::Run(RunError::Stopped(StopReason::Signal)) => EXIT_STOPPED,
             _ => EXIT_UNABLE,
         }
     }
@@ -117,7 +119,7 @@ fn measure_and_clean_up(args: &Args) -> Result<u8, Error> {
     let client = args.client().map_err(Error::Usage)?;
     let job = args.job(&client).map_err(Error::Usage)?;
     let server = block_on(inspect(args, &client))?;
-    stop_on_signals(&args.invocation.stop).map_err(machine_error("handle signals"))?;
+    stop_on_signals(args).map_err(machine_error("handle signals"))?;
     let code = measure(args, &client, &server, job).unwrap_or_else(|error| error.print());
     // The first client's connection was closed with its executor.
     let client = Client::new(client.settings().clone()).pinned(client.pin());
@@ -145,17 +147,35 @@ async fn inspect(args: &Args, client: &Client) -> Result<Server, Error> {
     Ok(server)
 }
 
-/// Makes these signals set `stop`, so that the keys are still removed. A second signal does not exit
-/// immediately, because `timeout` and a closing terminal send theirs twice. SIGQUIT still does.
-fn stop_on_signals(stop: &Arc<AtomicBool>) -> io::Result<()> {
-    flag::register(SIGINT, Arc::clone(stop))?;
-    flag::register(SIGTERM, Arc::clone(stop))?;
+/// Makes these signals stop the load, so that the keys are still removed. A second signal does not
+/// exit immediately, because `timeout` and a closing terminal send theirs twice. SIGQUIT still does.
+fn stop_on_signals(args: &Args) -> io::Result<()> {
+    let (mut signals, sender) = UnixStream::pair()?;
     // Under `nohup`, SIGHUP is ignored, and the load must continue.
     let status = Process::myself().and_then(|it| it.status());
     if status.is_ok_and(|status| status.sigign & (1 << (SIGHUP - 1)) == 0) {
-        flag::register(SIGHUP, Arc::clone(stop))?;
+        pipe::register(SIGHUP, sender.try_clone()?)?;
     }
-    Ok(())
+    pipe::register(SIGINT, sender.try_clone()?)?;
+    pipe::register(SIGTERM, sender)?;
+    let then = match args.own_prefix() {
+        Some(prefix) => format!(", then removing the keys under {prefix:?}"),
+        None => String::new(),
+    };
+    let message = format!(
+        "stopping: waiting up to {:?} for responses{then}; Ctrl-\\ (SIGQUIT) exits immediately",
+        args.patience
+    );
+    let invocation = Arc::clone(&args.invocation);
+    let listen = move || {
+        while signals.read_exact(&mut [0]).is_ok() {
+            // The lock keeps this message ahead of those that follow from the stop.
+            let _stderr = io::stderr().lock();
+            invocation.stop_for(StopReason::Signal);
+            say(&message);
+        }
+    };
+    thread::Builder::new().name("signals".to_owned()).spawn(listen).map(drop)
 }
 
 async fn clean_up(args: &Args, client: &Client) -> Result<(), Error> {

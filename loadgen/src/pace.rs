@@ -83,6 +83,9 @@ pub struct Pacer {
 /// request without waiting for the pacer.
 const BACKLOG_PAUSE: Duration = Duration::from_micros(500);
 
+/// Limit on the pacer's sleep, so that it also notices a stop between the requests of a low rate.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+
 impl Pacer {
     /// A pacer that follows `schedule` from `load_start`, and stops early once `stop` is set.
     pub fn new(
@@ -147,7 +150,7 @@ impl Pacer {
                 timer.wait(BACKLOG_PAUSE).await?;
             } else {
                 let until_end = self.timeline.window_end.saturating_duration_since(Instant::now());
-                timer.wait(wait.min(until_end)).await?;
+                timer.wait(wait.min(until_end).min(SLEEP_MAX)).await?;
                 self.idle.notify_one();
             }
         }

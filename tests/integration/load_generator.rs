@@ -93,6 +93,7 @@ fn a_signal_stops_the_load_and_its_keys_are_removed() {
         (libc::SIGINT, "locks --duration 1h --lease-ttl 3600"),
         (libc::SIGTERM, "put --cheap --clients 100 --keys 1000 --duration 1h"),
         (libc::SIGINT, "watch --rate 100 --watchers 2 --duration 1h"),
+        (libc::SIGINT, "put --rate 0.001 --warmup 0s --duration 1h"),
         (libc::SIGINT, "k8s-cluster --keys 1000 --val-size 64"),
     ] {
         let mut load = Process::spawn(&mut loadgen(server.port(), line));
@@ -103,6 +104,7 @@ fn a_signal_stops_the_load_and_its_keys_are_removed() {
         load.signal(signal);
         let (status, output) = load.end();
         assert_eq!(status.code(), Some(130), "{line}: {output}");
+        assert!(output.contains("(SIGQUIT) exits immediately"), "{line}: {output}");
         assert_unchanged(&server, line);
     }
 }

@@ -13,6 +13,7 @@ use tokio::task::LocalSet;
 
 use crate::client::CallError;
 use crate::history::History;
+use crate::invocation::StopReason;
 use crate::kubernetes::{self, ClusterPlan, ClusterThread};
 use crate::pace::Timeline;
 use crate::record::{KindRecord, Record, ThreadStats};
@@ -77,8 +78,8 @@ pub enum RunError {
     /// A thread panicked and has printed the reason.
     #[error("a load thread failed")]
     Panicked,
-    #[error("stopped by a signal")]
-    Stopped,
+    #[error(transparent)]
+    Stopped(StopReason),
 }
 
 /// The results since the last report.
@@ -193,8 +194,8 @@ fn run_threads(
     let mut ready = 0;
     while ready < starts.len() {
         let message = messages.recv_timeout(INTERVAL);
-        if job.plan.invocation.is_stopped() {
-            return Err(RunError::Stopped);
+        if let Some(reason) = job.plan.invocation.stop_reason() {
+            return Err(RunError::Stopped(reason));
         }
         match message {
             Ok(Message::Ready) => ready += 1,
@@ -303,8 +304,8 @@ impl<'a> Coordinator<'a> {
                 Ok(_) | Err(RecvTimeoutError::Disconnected) => return Err(RunError::Panicked),
                 Err(RecvTimeoutError::Timeout) => self.read_clocks(),
             }
-            if self.job.plan.invocation.is_stopped() {
-                return Err(RunError::Stopped);
+            if let Some(reason) = self.job.plan.invocation.stop_reason() {
+                return Err(RunError::Stopped(reason));
             }
             if self.reported_at + INTERVAL <= Instant::now() {
                 self.report(report).map_err(write_error)?;
