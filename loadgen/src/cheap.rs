@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use cored_client::Socket;
@@ -14,6 +15,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::client::{CallError, PATHS, Target};
 use crate::headers::HeaderEncoder;
+use crate::invocation::Invocation;
 use crate::pace::Pace;
 use crate::record::ThreadStats;
 use crate::workload::{ResponseSummary, Workload};
@@ -55,6 +57,7 @@ pub struct CheapConnection {
     headers: HeaderEncoder,
     workload: Workload,
     stats: Arc<ThreadStats>,
+    invocation: Arc<Invocation>,
     /// The calls in flight, by stream.
     calls: HashMap<u32, Call>,
     next_stream: u32,
@@ -83,6 +86,7 @@ impl CheapConnection {
             headers: HeaderEncoder::new(&target.route(index).0.address, &PATHS, None),
             workload,
             stats,
+            invocation: Arc::clone(&target.invocation),
             calls: HashMap::new(),
             next_stream: 1,
             output,
@@ -149,6 +153,7 @@ impl CheapConnection {
         put_frame(&mut self.output, HEADERS, END_HEADERS, stream, &block);
         put_frame(&mut self.output, DATA, END_STREAM, stream, &operation.framed);
         self.window_bytes -= operation.framed.len();
+        self.invocation.pending_calls.fetch_add(1, Ordering::Relaxed);
         self.calls.insert(stream, Call { kind: operation.kind, sent: now, has_message: false });
     }
 
@@ -177,6 +182,7 @@ impl CheapConnection {
             if (has_trailers || kind == RST_STREAM)
                 && let Some(call) = self.calls.remove(&stream)
             {
+                self.invocation.pending_calls.fetch_sub(1, Ordering::Relaxed);
                 let reply = if has_trailers && call.has_message {
                     Ok(ResponseSummary::default())
                 } else {

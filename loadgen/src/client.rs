@@ -9,6 +9,7 @@ use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +23,7 @@ use cored_proto::etcdserverpb::{
 use prost::Message as _;
 
 use crate::headers::HeaderEncoder;
+use crate::invocation::Invocation;
 
 /// Large enough that flow control does not affect the measurement.
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
@@ -44,6 +46,7 @@ pub struct Target {
     pub token: Option<String>,
     /// The deadline of unary calls. Only the server enforces it.
     pub call_timeout: Option<Duration>,
+    pub invocation: Arc<Invocation>,
 }
 
 impl Target {
@@ -232,6 +235,14 @@ impl Caller {
 
     /// Sends a message with its length prefix, and returns the response without one.
     pub async fn unary(&mut self, rpc: Rpc, framed: Bytes) -> Result<Bytes, CallError> {
+        self.connection.target.invocation.pending_calls.fetch_add(1, Ordering::Relaxed);
+        let reply = self.exchange(rpc, framed).await;
+        let target = &self.connection.target;
+        target.invocation.pending_calls.fetch_sub(1, Ordering::Relaxed);
+        reply
+    }
+
+    async fn exchange(&mut self, rpc: Rpc, framed: Bytes) -> Result<Bytes, CallError> {
         let mut call = self.start(rpc, framed, true).await?;
         let outcome = call.only().await;
         self.check_connection(outcome)

@@ -2,7 +2,7 @@
 //! leases together.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Why a load stopped early, although it had no error of its own.
@@ -19,6 +19,8 @@ pub struct Invocation {
     /// Once it is set, clients send no further requests. An error or a [`StopReason`] sets it.
     pub stop: Arc<AtomicBool>,
     stop_reason: OnceLock<StopReason>,
+    /// Unary calls that are in flight or were abandoned. The server may still apply them.
+    pub pending_calls: AtomicU64,
     leases: Mutex<Vec<i64>>,
 }
 
@@ -30,6 +32,7 @@ impl Default for Invocation {
             id,
             stop: Arc::default(),
             stop_reason: OnceLock::new(),
+            pending_calls: AtomicU64::new(0),
             leases: Mutex::default(),
         }
     }

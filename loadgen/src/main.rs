@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
@@ -62,6 +63,11 @@ enum Error {
         "keys may be left under {prefix:?}; remove them with `coredctl del --prefix`: {source}"
     )]
     KeysLeft { prefix: String, source: cored_client::Error },
+    #[error(
+        "keys may be left under {prefix:?}; remove them with `coredctl del --prefix`: \
+         {calls} requests got no response, and the server may still apply them"
+    )]
+    Pending { prefix: String, calls: u64 },
     #[error("leases are left until they expire: {0}")]
     LeasesLeft(#[source] cored_client::Error),
 }
@@ -182,6 +188,8 @@ async fn clean_up(args: &Args, client: &Client) -> Result<(), Error> {
     if args.keep {
         return Ok(());
     }
+    // Read first: a write whose response arrives during the deletion may come too late for it.
+    let calls = args.invocation.pending_calls.load(Ordering::Relaxed);
     if let Some(prefix) = args.own_prefix() {
         match cleanup::delete_keys(client, &prefix).await {
             Ok(0) => {}
@@ -190,7 +198,11 @@ async fn clean_up(args: &Args, client: &Client) -> Result<(), Error> {
         }
     }
     let leases = args.invocation.leases().clone();
-    cleanup::revoke_leases(client, &leases).await.map_err(Error::LeasesLeft)
+    cleanup::revoke_leases(client, &leases).await.map_err(Error::LeasesLeft)?;
+    match args.own_prefix() {
+        Some(prefix) if calls > 0 => Err(Error::Pending { prefix, calls }),
+        _ => Ok(()),
+    }
 }
 
 /// Runs the load and writes its results. Returns the exit code.

@@ -478,6 +478,7 @@ impl Args {
             credentials: settings.credentials.clone(),
             token: settings.token.clone(),
             call_timeout: if has_deadline { Some(self.call_timeout) } else { None },
+            invocation: Arc::clone(&self.invocation),
         })
     }
 

@@ -139,6 +139,9 @@ fn a_stalled_request_times_out_and_is_reported() {
     // One or both clients end up stalled, depending on whether the other one sends 19 more puts in
     // time.
     assert!((1..=2).contains(&run.measured.outcome.pending));
+    // The removal of the keys warns of these.
+    let pending = run.job.plan.invocation.pending_calls.load(Ordering::Relaxed);
+    assert_eq!(pending, run.measured.outcome.pending);
     assert!(run.verdict.as_ref().unwrap().is_good(), "{:?}", run.verdict);
     assert_eq!(run.report().exit_code(), 3);
 }
