@@ -23,13 +23,14 @@ use cored_proto::etcdserverpb::{
 use prost::Message as _;
 
 use crate::headers::HeaderEncoder;
-use crate::invocation::Invocation;
+use crate::invocation::{Invocation, StopReason};
 
 /// Large enough that flow control does not affect the measurement.
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
 /// The gRPC status code for an invalid or expired token.
 const UNAUTHENTICATED: u32 = 16;
 const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
+const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// The servers, and how all connections reach them.
@@ -46,6 +47,8 @@ pub struct Target {
     pub token: Option<String>,
     /// The deadline of unary calls. Only the server enforces it.
     pub call_timeout: Option<Duration>,
+    /// Whether the load stops when the cluster rejects a call for lack of space.
+    pub stops_at_quota: bool,
     pub invocation: Arc<Invocation>,
 }
 
@@ -239,6 +242,12 @@ impl Caller {
         let reply = self.exchange(rpc, framed).await;
         let target = &self.connection.target;
         target.invocation.pending_calls.fetch_sub(1, Ordering::Relaxed);
+        if matches!(&reply, Err(CallError::Status { message, .. }) if message == NO_SPACE) {
+            target.invocation.note_full_quota();
+            if target.stops_at_quota {
+                target.invocation.stop_for(StopReason::QuotaFull);
+            }
+        }
         reply
     }
 

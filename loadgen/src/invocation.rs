@@ -10,6 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 pub enum StopReason {
     #[error("stopped by a signal")]
     Signal,
+    #[error(
+        "stopped, because half of the free space in the cluster's quota is used up. The load's \
+         history takes that space until the next compaction (`coredctl compaction REVISION`). \
+         Write less, for example with --requests; --keep has no such limit"
+    )]
+    QuotaNear,
+    #[error("stopped, because the cluster rejects writes: database space exceeded")]
+    QuotaFull,
 }
 
 #[derive(Debug)]
@@ -21,6 +29,7 @@ pub struct Invocation {
     stop_reason: OnceLock<StopReason>,
     /// Unary calls that are in flight or were abandoned. The server may still apply them.
     pub pending_calls: AtomicU64,
+    is_quota_full: AtomicBool,
     leases: Mutex<Vec<i64>>,
 }
 
@@ -33,6 +42,7 @@ impl Default for Invocation {
             stop: Arc::default(),
             stop_reason: OnceLock::new(),
             pending_calls: AtomicU64::new(0),
+            is_quota_full: AtomicBool::new(false),
             leases: Mutex::default(),
         }
     }
@@ -51,6 +61,15 @@ impl Invocation {
 
     pub fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
+    }
+
+    pub fn note_full_quota(&self) {
+        self.is_quota_full.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the cluster has reported a full quota, even after the load had stopped.
+    pub fn is_quota_full(&self) -> bool {
+        self.is_quota_full.load(Ordering::Relaxed)
     }
 
     /// The IDs of the leases that the clients have been granted.

@@ -22,6 +22,7 @@
 pub mod args;
 pub mod cleanup;
 pub mod invocation;
+pub mod quota;
 pub mod run;
 pub mod server;
 pub mod sweep;

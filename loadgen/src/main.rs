@@ -20,6 +20,7 @@ use cored_loadgen::client::CallError;
 use cored_loadgen::hlog::Hlog;
 use cored_loadgen::invocation::StopReason;
 use cored_loadgen::page::page;
+use cored_loadgen::quota;
 use cored_loadgen::readback::{ReadBackPlan, read_back};
 use cored_loadgen::report::{EXIT_BROKEN, Report};
 use cored_loadgen::run::{Job, Measurements, RunError, run};
@@ -37,6 +38,11 @@ const EXIT_UNABLE: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 /// What a shell reports for Ctrl-C.
 const EXIT_STOPPED: u8 = 130;
+
+const ALARM_STAYS: &str = "the cluster has reached its quota. Its NOSPACE alarm stays raised, and \
+    rejects everybody's writes. To clear it, delete any kept keys, and run `coredctl compaction \
+    REVISION`, which discards the history of all keys, then `coredctl defrag --cluster` if the \
+    server is etcd, and `coredctl alarm disarm`";
 
 fn main() -> ExitCode {
     let words: Vec<String> =
@@ -129,7 +135,11 @@ fn measure_and_clean_up(args: &Args) -> Result<u8, Error> {
     let code = measure(args, &client, &server, job).unwrap_or_else(|error| error.print());
     // The first client's connection was closed with its executor.
     let client = Client::new(client.settings().clone()).pinned(client.pin());
-    match block_on(clean_up(args, &client)) {
+    let cleaned = block_on(clean_up(args, &client));
+    if args.invocation.is_quota_full() {
+        say(ALARM_STAYS);
+    }
+    match cleaned {
         Ok(()) => Ok(code),
         Err(error) => {
             let cleanup_code = error.print();
@@ -138,17 +148,23 @@ fn measure_and_clean_up(args: &Args) -> Result<u8, Error> {
     }
 }
 
-/// Runs `work` on an executor of its own, so that no idle connection stays open during the load.
+/// Runs `work` on an executor of its own, so that its connection is closed during the load.
 fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     cored_client::runtime().map_err(machine_error("start an executor"))?.block_on(work)
 }
 
-/// Identifies the server, and checks that the load's keys can be found again for their removal.
+/// Identifies the server. For a load with a prefix of its own, checks that the keys can be found
+/// again for their removal, and starts to watch the quota.
 async fn inspect(args: &Args, client: &Client) -> Result<Server, Error> {
     let server = Server::identify(client).await?;
     if let Some(prefix) = args.own_prefix() {
         let access = cleanup::check_access(client, &prefix).await;
         access.map_err(|source| Error::Access { prefix, source })?;
+        if let Some(limit_bytes) = quota::limit_bytes(client).await {
+            let invocation = Arc::clone(&args.invocation);
+            quota::watch(client, limit_bytes, invocation)
+                .map_err(machine_error("start a thread"))?;
+        }
     }
     Ok(server)
 }

@@ -118,6 +118,36 @@ fn the_keys_are_removed_after_an_error() {
     assert_unchanged(&server, line);
 }
 
+fn server_with_quota(bytes: u32) -> Server {
+    Server::start_with(|command| _ = command.arg(format!("--quota-backend-bytes={bytes}")))
+}
+
+#[test]
+fn a_load_stops_before_the_quota() {
+    let server = server_with_quota(1_000_000);
+    let mut load = Process::spawn(&mut loadgen(server.port(), "put --rate 1 --duration 1h"));
+    wait_until("the load writes", || !keys(&server, 0).is_empty());
+    // This reaches the limit, but not the quota, however late a poll is.
+    server.put_large("foreign", &"v".repeat(550_000));
+    let (status, output) = load.end();
+    assert!(status.code() == Some(1) && output.contains("half of the free space"), "{output}");
+    assert!(!output.contains("NOSPACE"), "{output}");
+    assert_eq!(keys(&server, 0), ["foreign"]);
+    server.put("foreign", "still writable");
+}
+
+#[test]
+fn a_load_that_reaches_the_quota_stops_and_says_how_to_clear_the_alarm() {
+    let server = server_with_quota(500_000);
+    // The first write exceeds the quota, so no poll can prevent it.
+    for (flags, code) in [("--duration 1h", 1), ("--requests 3 --keep", 3)] {
+        let line = format!("put --val-size 600000 {flags}");
+        let (status, output) = Process::spawn(&mut loadgen(server.port(), &line)).end();
+        assert_eq!(status.code(), Some(code), "{output}");
+        assert!(output.contains("space exceeded") && output.contains("alarm disarm"), "{output}");
+    }
+}
+
 #[test]
 fn kept_keys_are_found_by_later_runs() {
     let server = Server::start();

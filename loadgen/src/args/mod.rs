@@ -29,12 +29,13 @@ use crate::workload_name::WorkloadName;
 /// A preset is a load with different defaults, which any flag can override.
 ///
 /// A run writes under a new prefix, and removes its keys and leases when it exits, also after
-/// Ctrl-C. The history of its writes counts against the server's quota until the next compaction.
+/// Ctrl-C. The history of its writes counts against the server's quota until the next compaction,
+/// so it stops once half of the free space is used up, if the server tells its quota.
 ///
-/// Exit codes: 0 success; 1 the load could not run, or its keys could not be removed; 2 invalid
-/// command line; 3 requests failed or timed out, --rate was not reached, or --sweep found no rate;
-/// 4 an acknowledged write was lost, changed or out of order, or a watcher missed an event; 130 a
-/// signal stopped the load.
+/// Exit codes: 0 success; 1 the load could not run, the quota stopped it, or keys may be left; 2
+/// invalid command line; 3 requests failed or timed out, --rate was not reached, or --sweep found
+/// no rate; 4 an acknowledged write was lost, changed or out of order, or a watcher missed an
+/// event; 130 a signal stopped the load.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cored-loadgen", version, args_override_self = true)]
 pub struct Args {
@@ -106,8 +107,8 @@ pub struct Args {
     #[arg(long, default_value = "cored-loadgen/")]
     pub key_prefix: String,
 
-    /// Use the keys directly under --key-prefix, even if they exist, and remove no keys or leases.
-    /// A later run finds the keys if it has --keep too, or only reads
+    /// Use the keys directly under --key-prefix, even if they exist, remove no keys or leases, and
+    /// do not stop at the quota. A later run finds the keys if it has --keep too, or only reads
     #[arg(long)]
     pub keep: bool,
 
@@ -478,6 +479,7 @@ impl Args {
             credentials: settings.credentials.clone(),
             token: settings.token.clone(),
             call_timeout: if has_deadline { Some(self.call_timeout) } else { None },
+            stops_at_quota: !self.keep,
             invocation: Arc::clone(&self.invocation),
         })
     }
