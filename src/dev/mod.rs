@@ -10,7 +10,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::Duration;
@@ -72,11 +72,23 @@ impl Cluster<'_> {
         }
         members.join(",")
     }
+
+    /// Quotes the member's last log line, because a temporary directory's logs are deleted on exit.
+    fn start_error(&self, name: &str, status: ExitStatus, last_line: &str) -> io::Error {
+        let fields: serde_json::Value = serde_json::from_str(last_line).unwrap_or_default();
+        let error = fields["error"].as_str().unwrap_or(last_line);
+        let mut message = format!("{name} cannot start ({status}): {error}");
+        if self.is_persistent {
+            message += &format!("; see {}", log(self.path, name).display());
+        }
+        io::Error::other(message)
+    }
 }
 
 enum Event {
     Ready(usize),
-    Ended(usize),
+    /// The member has exited, and this was the last line of its log.
+    Ended(usize, String),
     Restart(usize),
     /// This process received a signal: all members stop.
     Signal,
@@ -141,16 +153,14 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
                     print(&format!("{name} is serving again, process {}\n", process.id()));
                 }
             }
-            Event::Ended(at) => {
+            Event::Ended(at, last_line) => {
                 running -= 1;
                 let status = members[at].process.wait()?;
                 let name = members[at].name.clone();
                 if !stops {
                     if !has_greeted {
                         signal_all(&mut members, Signal::KILL);
-                        let log = log(path, &name);
-                        let what = format!("{name} cannot start ({status}); see {}", log.display());
-                        return Err(io::Error::other(what));
+                        return Err(cluster.start_error(&name, status, &last_line));
                     }
                     let delay_s = RESTART_DELAY.as_secs();
                     print(&format!("{name} exited ({status}); restarting it in {delay_s} s\n"));
@@ -247,14 +257,16 @@ fn start(cluster: &Cluster<'_>, at: usize, events: &Sender<Event>) -> io::Result
     let mut log = File::options().create(true).append(true).open(log(path, &name))?;
     let events = events.clone();
     let follow = move || {
+        let mut last_line = String::new();
         for line in lines.split(b'\n').map_while(Result::ok) {
             // Ignore write errors: if the disk is full, the member itself reports that.
             let _ = log.write_all(&[&line[..], b"\n"].concat());
-            if String::from_utf8_lossy(&line).contains(READY) {
+            last_line = String::from_utf8_lossy(&line).into_owned();
+            if last_line.contains(READY) {
                 let _ = events.send(Event::Ready(at));
             }
         }
-        let _ = events.send(Event::Ended(at));
+        let _ = events.send(Event::Ended(at, last_line));
     };
     thread::Builder::new().name(name.clone()).spawn(follow)?;
     Ok(Member { name, process })

@@ -8,7 +8,9 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io, thread};
 
-use crate::common::{self, PrintOnPanic, Process, READY, TIMEOUT, ctl};
+use rustix::process::Resource;
+
+use crate::common::{self, PrintOnPanic, Process, READY, TIMEOUT, ctl, seccomp};
 
 /// Runs `test` in a network namespace of its own, because `cored dev` uses well-known ports.
 fn with_all_ports_free(test: fn()) {
@@ -138,5 +140,17 @@ fn a_temporary_cluster_removes_its_secrets() {
         assert_eq!(fs::metadata(data_dir).unwrap().permissions().mode() & 0o077, 0);
         stop(cluster);
         assert!(!data_dir.exists());
+    });
+}
+
+#[test]
+fn a_member_that_cannot_start_is_reported_with_its_error() {
+    with_all_ports_free(|| {
+        let mut command = Command::new(common::binary());
+        command.env_clear().args(["dev", "--members=1"]);
+        seccomp::lower_limit(&mut command, Resource::Nofile, 40);
+        let (status, output) = Process::spawn(&mut command).end();
+        assert!(status.code() == Some(1) && output.contains("RLIMIT_NOFILE"), "{output}");
+        assert!(!output.contains("m1.log"), "the log is deleted: {output}");
     });
 }
