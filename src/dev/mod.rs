@@ -102,6 +102,8 @@ struct Member {
 /// Runs a cluster until a signal arrives. Must be called before the process starts any threads.
 pub fn run(options: &Options) -> io::Result<()> {
     signals::block();
+    // Otherwise, a closed terminal would leave the temporary directory and its keys behind.
+    signals::terminate_on_hangup()?;
     if let Some(path) = &options.data_dir {
         fs::create_dir_all(path).map_err(|error| {
             io::Error::new(error.kind(), format!("cannot create {}: {error}", path.display()))

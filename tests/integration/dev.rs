@@ -4,6 +4,7 @@
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::{fs, io, thread};
@@ -134,12 +135,26 @@ fn a_directory_is_either_secure_or_not() {
 #[test]
 fn a_temporary_cluster_removes_its_secrets() {
     with_all_ports_free(|| {
-        let cluster = start(Path::new("/"), &["--secure", "--members=1"]);
-        let key = shell(&cluster, r#"printf %s "$ETCDCTL_KEY""#).unwrap();
-        let data_dir = Path::new(&key).ancestors().nth(2).unwrap();
-        assert_eq!(fs::metadata(data_dir).unwrap().permissions().mode() & 0o077, 0);
-        stop(cluster);
-        assert!(!data_dir.exists());
+        for signal in [libc::SIGINT, libc::SIGHUP] {
+            let mut command = Command::new(common::binary());
+            command.env_clear().args(["dev", "--secure", "--members=1"]);
+            // The tests may run under `nohup`.
+            // SAFETY: `signal` may be called between fork and exec.
+            unsafe {
+                command.pre_exec(|| {
+                    libc::signal(libc::SIGHUP, libc::SIG_DFL);
+                    Ok(())
+                })
+            };
+            let mut cluster = Process::spawn(&mut command);
+            assert!(cluster.output.wait_for(READY, 0), "{}", cluster.output.text());
+            let key = shell(&cluster, r#"printf %s "$ETCDCTL_KEY""#).unwrap();
+            let data_dir = Path::new(&key).ancestors().nth(2).unwrap();
+            assert_eq!(fs::metadata(data_dir).unwrap().permissions().mode() & 0o077, 0);
+            cluster.signal(signal);
+            let (status, output) = cluster.end();
+            assert!(status.success() && !data_dir.exists(), "{status}: {output}");
+        }
     });
 }
 
