@@ -24,6 +24,8 @@ use secure::Secrets;
 /// Parent of temporary data directories. Not `/tmp`, which may be a tmpfs.
 const TEMPORARY: &str = "/var/tmp";
 
+const MEMBERS_MAX: u16 = 5;
+
 /// Delay before restarting a member that exited: long enough to observe that the others keep
 /// serving.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
@@ -35,7 +37,7 @@ const READY: &str = "ready to serve client requests";
 #[derive(clap::Args, Debug)]
 pub struct Options {
     /// The number of members, at most 5.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=5))]
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=i64::from(MEMBERS_MAX)))]
     members: u16,
     /// The directory for their data and logs [default: a temporary one that is deleted at the end].
     #[arg(long, value_name = "DIR")]
@@ -108,6 +110,7 @@ pub fn run(options: &Options) -> io::Result<()> {
         fs::create_dir_all(path).map_err(|error| {
             io::Error::new(error.kind(), format!("cannot create {}: {error}", path.display()))
         })?;
+        check_size(path, options.members)?;
         return supervise(options, path);
     }
     // If the name were predictable, another user could create the directory first, and put
@@ -117,6 +120,24 @@ pub fn run(options: &Options) -> io::Result<()> {
         tempfile::Builder::new().prefix("cored-dev-").permissions(private).tempdir_in(TEMPORARY)?;
     supervise(options, temporary.path())?;
     temporary.close()
+}
+
+/// Rejects a directory that was created for another number of members. Fewer members may have no
+/// quorum, and further ones would not belong to the cluster.
+fn check_size(path: &Path, members: u16) -> io::Result<()> {
+    // The log counts too, because the user may have deleted a member's data as an experiment.
+    let has_run = |number: &u16| {
+        let name = format!("m{number}");
+        path.join(&name).exists() || log(path, &name).exists()
+    };
+    match (1..=MEMBERS_MAX).rfind(has_run) {
+        Some(earlier) if earlier != members => Err(io::Error::other(format!(
+            "{} was created with --members {earlier}; run it with that flag, or choose another \
+             --data-dir",
+            path.display()
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn supervise(options: &Options, path: &Path) -> io::Result<()> {

@@ -133,6 +133,19 @@ fn a_directory_is_either_secure_or_not() {
 }
 
 #[test]
+fn a_directory_keeps_its_number_of_members() {
+    with_all_ports_free(|| {
+        let directory = common::directory();
+        stop(start(directory.path(), &["--members=2", "--data-dir=data"]));
+        for members in ["--members=1", "--members=3"] {
+            let (status, output) = spawn(directory.path(), &[members, "--data-dir=data"]).end();
+            let is_explained = output.contains("data was created with --members 2");
+            assert!(status.code() == Some(1) && is_explained, "{status}: {output}");
+        }
+    });
+}
+
+#[test]
 fn a_temporary_cluster_removes_its_secrets() {
     with_all_ports_free(|| {
         for signal in [libc::SIGINT, libc::SIGHUP] {
