@@ -186,8 +186,20 @@ def home_with(name, authority=None):
 
 
 def check_rejected(browser, url, error):
-    found = browser.call("Page.navigate", url=url).get("errorText")
-    assert found == f"net::{error}", f"{url}: {found}"
+    """Every attempt must fail, and one of them with `error`.
+
+    In TLS 1.3, a server rejects a client after the client has completed its handshake. Chromium may then notice the
+    closed connection before it reads the alert with the reason.
+    """
+    closed = [f"net::ERR_{name}" for name in ("CONNECTION_CLOSED", "CONNECTION_RESET", "SOCKET_NOT_CONNECTED")]
+
+    def shows_error():
+        found = browser.call("Page.navigate", url=url).get("errorText")
+        print(f"{url}: {found}", flush=True)
+        assert found in [f"net::{error}", *closed], f"{url}: {found}"
+        return found not in closed
+
+    until(f"{error} at {url}", shows_error, TIMEOUT_S)
 
 
 def use_ui(browser, url, user, password, put):
