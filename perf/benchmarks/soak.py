@@ -4,6 +4,9 @@ Each round churns connections, TLS, logins, leases, watchers, keys, users, membe
 deletes its data and samples the idle members, which are in the same state after every round. Two of the three members live
 through the whole run, and the third is replaced again and again. The run fails if a resource grows, or a write is lost.
 
+Each member has a memory limit, and a permanent store whose index fills half of its budget. Those keys are overwritten at
+random and never deleted, so checkpoints keep writing deltas and cleaning values, and each new member has to copy them.
+
 The log of slow requests covers an hour, and takes a few MiB when it is full. So only the samples after the first hour are
 compared. A shorter run cannot tell whether a growing heap is a leak.
 
@@ -29,11 +32,11 @@ import urllib.request
 from common.report import bullets, table
 from common.servers import TlsServers
 from common.system import disk_mib, memory_mib, thread_names
-from harness import b64, until, url
+from harness import b64, memory_cgroup, until, url
 
 TITLE = "A soak test"
 DURATION = "two hours"
-NEEDS = "nothing else"
+NEEDS = "root"
 
 LEADER, FOLLOWER, REPLACED = range(3)
 SURVIVORS = {"leader": LEADER, "follower": FOLLOWER}
@@ -43,6 +46,9 @@ SERVER_FLAGS = {
     "client_cert_auth": "false",
 }  # fmt: skip
 PASSWORD = "secret"
+# The permanent store grows by this many keys at a time, until it has its size. Its values are too large for the index.
+STORE_STEP_KEYS = 10_000
+STORE_SHAPE = f"--keys {STORE_STEP_KEYS} --val-size 160"
 # Only a cluster that is stuck takes this long for a step.
 TIMEOUT_S = 300
 REQUEST_TIMEOUT_S = 30
@@ -68,20 +74,29 @@ Sample = collections.namedtuple("Sample", "at_s churn members")
 def add_flags(parser):
     parser.add_size("--minutes", float, default=120, quick=0, help="the length of the run, which has at least four rounds")
     parser.add_size("--round-seconds", float, default=30, quick=3, help="the churn between two samples")
+    parser.add_argument("--memory", type=int, default=256, help="the MiB of each member; default: 256")
+    parser.add_size("--index-percent", float, default=50, quick=2, help="how much of its budget the index takes")
 
 
 def run(options, report):
     started = time.monotonic()
     samples = []
     findings = []
-    with Soak(options) as soak:
+    with contextlib.ExitStack() as stack:
+        wrappers = [stack.enter_context(memory_cgroup(options.memory)) for _ in range(3)]
+        soak = stack.enter_context(Soak(options, wrappers))
         with report.step("churn"):
             soak.enable_auth()
+            soak.fill_store(options.index_percent)
             while len(samples) < 4 or time.monotonic() < started + 60 * options.minutes:
                 soak.churn(options.round_seconds)
                 samples.append(soak.sample())
                 print(f"round {len(samples)}: {samples[-1].members}", flush=True)
         findings.append(f"{len(samples)} rounds took {(time.monotonic() - started) / 60:.1f} minutes.")
+        findings.append(
+            f"Each member has {options.memory:,} MiB. At the end, the index of the {soak.store_keys:,} permanent keys takes "
+            f"{soak.index_percent():.0f} % of its budget."
+        )
         findings.append(f"{soak.failures:,} operations of the churn failed.")
         with report.step("verification"):
             findings.append(soak.verify())
@@ -107,6 +122,8 @@ def compare(samples, report):
         # Caches fill and empty, so the ranges must be apart.
         if min(after) <= max(before) + slack:
             verdict = "flat"
+        elif count < 3:
+            verdict = "**unknown**: too few samples"
         elif resource == "heap" and not is_warm:
             verdict = "**unknown**: still warming up"
         else:
@@ -191,14 +208,15 @@ def next_result(response):
 
 
 class Soak(TlsServers):
-    def __init__(self, options):
-        super().__init__("cored", options.cored, 3, options.loadgen, **SERVER_FLAGS)
+    def __init__(self, options, wrappers):
+        super().__init__("cored", options.cored, 3, options.loadgen, wrappers=wrappers, **SERVER_FLAGS)
         self.context = ssl.create_default_context(cafile=f"{self.certificates}/ca.crt")
         self.context.load_cert_chain(f"{self.certificates}/client.crt", f"{self.certificates}/client.key")
         self.lock = threading.Lock()
         self.counts = collections.Counter()
         self.started_s = time.monotonic()
         self.failures = 0
+        self.store_keys = 0
         self.numbers = itertools.count()
         # Only a member without data reads it.
         self.flags["initial_cluster_state"] = "existing"
@@ -249,6 +267,24 @@ class Soak(TlsServers):
 
         until("authentication", attempt, TIMEOUT_S)
 
+    def index_percent(self):
+        metrics = self.metrics(LEADER)
+        return 100 * metrics["cored_index_bytes"] / metrics["cored_index_limit_bytes"]
+
+    def fill_store(self, percent):
+        while self.index_percent() < percent:
+            self.generate(f"fill --clients 4 {STORE_SHAPE}", self.store_prefix(self.store_keys))
+            self.store_keys += STORE_STEP_KEYS
+            # Keys enter the index with a checkpoint.
+            self.checkpoint(LEADER)
+
+    @staticmethod
+    def store_prefix(key):
+        return f"s/{key // STORE_STEP_KEYS}/"
+
+    def checkpoint(self, member):
+        self.retry("a checkpoint", lambda client: client.call("maintenance/defragment") is not None, member)
+
     def churn(self, seconds):
         """Repeats each kind of churn in a thread of its own, at least once."""
         end = time.monotonic() + seconds
@@ -263,19 +299,25 @@ class Soak(TlsServers):
                 if time.monotonic() >= end:
                     return
 
-        steps = [self.write_keys, self.watch_keys, self.serve_user, self.hold_lease, self.back_up, self.change_members]
+        steps = [
+            self.write_keys, self.overwrite_store, self.watch_keys, self.serve_user, self.hold_lease, self.back_up,
+            self.change_members,
+        ]  # fmt: skip
         with concurrent.futures.ThreadPoolExecutor(len(steps)) as pool:
             list(pool.map(repeat, steps))
 
-    def generate(self, flags):
-        """Runs cored-loadgen on new keys and connections, and returns its result."""
+    def generate(self, flags, key_prefix=None):
+        """Runs cored-loadgen on new connections, and returns its result. Without `key_prefix`, it uses new keys."""
+        key_prefix = key_prefix or f"k/{self.unique()}/"
         files = {"cacert": "ca.crt", "cert": "client.crt", "key": "client.key"}
         command = [
-            self.loadgen, *flags.split(), *(f"--{flag}={self.certificates}/{file}" for flag, file in files.items()),
+            self.loadgen, "--key-size=24", *flags.split(), *(f"--{flag}={self.certificates}/{file}" for flag, file in files.items()),
             f"--endpoints={self.tls_urls[LEADER]},{self.tls_urls[FOLLOWER]}", f"--sources={loopback_address()}",
-            f"--user=root:{PASSWORD}", "--keep", f"--key-prefix=k/{self.unique()}/", "--key-size=24", "--warmup=0s",
+            f"--user=root:{PASSWORD}", "--keep", f"--key-prefix={key_prefix}",
             f"--patience={TIMEOUT_S}s", "--quiet", "--json=-",
         ]  # fmt: skip
+        if not flags.startswith("fill"):
+            command.append("--warmup=0s")
         done = subprocess.run(command, capture_output=True, text=True)
         if done.returncode == 1:
             raise Rejected(done.stderr)
@@ -289,6 +331,11 @@ class Soak(TlsServers):
         size = random.choice([16, 256, 2048])
         result = self.generate(f"mix --mix {mix} --requests 3000 --clients 50 --keys 100000 --val-size {size} --verify")
         self.count("unique keys, read back", result["verify"]["keys"])
+
+    def overwrite_store(self):
+        key_prefix = self.store_prefix(random.randrange(self.store_keys))
+        result = self.generate(f"put --requests 2000 --clients 50 --seed {random.getrandbits(32)} {STORE_SHAPE}", key_prefix)
+        self.count("permanent keys overwritten", result["kinds"]["put"]["ok"])
 
     def watch_keys(self):
         result = self.generate("watch --requests 10 --clients 5 --watchers 300 --streams 30 --keys 10 --prev-kv")
@@ -399,7 +446,7 @@ class Soak(TlsServers):
         self.retry("deleting the data", self.delete_data)
         self.make_leader(LEADER)
         for member in SURVIVORS.values():
-            self.retry("a checkpoint", lambda client: client.call("maintenance/defragment") is not None, member)
+            self.checkpoint(member)
         # Memory, threads and files are released on timers. So measure until the heap and the counts have stopped falling.
         lowest = self.measure()
         while True:
@@ -444,6 +491,8 @@ class Soak(TlsServers):
     def verify(self):
         hashes = {self.retry("a hash", lambda client: client.call("maintenance/hashkv"), it)["hash"] for it in range(3)}
         assert len(hashes) == 1, "the members have different data"
+        count = self.retry("a count", lambda client: client.call("kv/range", **prefix("s/"), count_only=True)).get("count", 0)
+        assert int(count) == self.store_keys, f"{count} of the {self.store_keys} permanent keys are left"
         for member in SURVIVORS.values():
             self.shut_down(member)
             subprocess.run([self.binary, "verify", self.data_dir(member)], check=True)
