@@ -9,6 +9,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use rkyv::primitive::ArchivedU32;
@@ -19,7 +20,7 @@ use super::super::search::{common_prefix_len, hint};
 use super::super::value::Value;
 use super::super::version::{VersionId, VersionRef};
 use super::entry::{FIRST, LEASED, STORED, TOMBSTONE, entry_len, split_key};
-use super::files::CorruptionKind;
+use super::files::{self, CheckpointFile, CorruptionKind, FileId, ReadError};
 use super::row::{BlockRef, BlockStats};
 use crate::types::{LeaseId, Revision};
 
@@ -167,6 +168,18 @@ type SegmentUses = BTreeMap<u32, SegmentUse>;
 /// Bytes that are known to be a valid archive of a [`Block`], so reading them needs no validation.
 #[derive(Clone, PartialEq)]
 pub(super) struct ValidArchive(Bytes);
+
+/// Reads a block from its file, which must be in `files`, and [verifies](ValidArchive::check) it.
+/// Performs blocking I/O.
+pub(super) fn read_block(
+    files: &BTreeMap<FileId, Arc<dyn CheckpointFile>>,
+    descriptor: &BlockRef,
+    at: Revision,
+) -> Result<(ValidArchive, SegmentUses), ReadError> {
+    let file = descriptor.file_id();
+    let bytes = files::read(&*files[&file], file, descriptor.file_range())?;
+    ValidArchive::check(bytes, descriptor, at).map_err(|why| descriptor.corruption(why).into())
+}
 
 impl ValidArchive {
     /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that

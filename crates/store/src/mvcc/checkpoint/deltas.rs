@@ -23,9 +23,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::super::version::VersionRef;
-use super::block::ValidArchive;
+use super::block::{ValidArchive, read_block};
 use super::builder::{BlockSlice, Blocks};
-use super::files::{self, CheckpointFile, CorruptionKind, FileId, ReadError};
+use super::files::{CheckpointFile, CorruptionKind, FileId, ReadError};
 use super::merge::merge;
 use super::{BlockRef, ValueSettings};
 use crate::types::Revision;
@@ -147,13 +147,7 @@ impl DeltaMerge<'_> {
             if last.zip(end).is_some_and(|(last, end)| last.last_key() >= end) {
                 break;
             }
-            let bytes = files::read(
-                &*self.files[&descriptor.file_id()],
-                descriptor.file_id(),
-                descriptor.file_range(),
-            )?;
-            let checked = ValidArchive::check(bytes, descriptor, self.at);
-            let (block, _) = checked.map_err(|why| descriptor.corruption(why))?;
+            let (block, _) = read_block(self.files, descriptor, self.at)?;
             if last.is_some_and(|last| !last.precedes(&block.view(&[]))) {
                 return Err(descriptor.corruption(CorruptionKind::OutOfOrder).into());
             }

@@ -6,11 +6,11 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use super::block::ValidArchive;
+use super::block::read_block;
 use super::builder::{BlockSlice, Blocks};
 use super::deltas::{Delta, DeltaCursor, DeltaMerge};
 use super::files::{
-    self, CheckpointFile, Corruption, CorruptionKind, FileId, MissingFile, ReadError, SegmentRef,
+    CheckpointFile, Corruption, CorruptionKind, FileId, MissingFile, ReadError, SegmentRef,
 };
 use super::loaded::LoadedBlock;
 use super::open_block::OpenBlock;
@@ -151,13 +151,7 @@ impl<'a> CheckpointLoader<'a> {
     /// Reads and verifies a block, and returns the memory that it adds. Performs blocking I/O.
     pub fn load(&self, number: usize) -> Result<u64, ReadError> {
         let descriptor = &self.contents.blocks[number];
-        let bytes = files::read(
-            &*self.files[&descriptor.file_id()],
-            descriptor.file_id(),
-            descriptor.file_range(),
-        )?;
-        let checked = ValidArchive::check(bytes, descriptor, self.at);
-        let (archive, stored) = checked.map_err(|why| descriptor.corruption(why))?;
+        let (archive, stored) = read_block(&self.files, descriptor, self.at)?;
         let view = archive.view(&[]);
         let block = if view.versions() > view.keys() {
             OpenBlock::pack(view)
