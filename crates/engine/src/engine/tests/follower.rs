@@ -1,6 +1,6 @@
 //! Follower behavior. Member 1 of three follows member 2, and the test plays the other members.
 
-use cored_store::format_version::{ClusterVersion, Downgrade, Release};
+use cored_store::format_version::Release;
 use cored_store::redo;
 use raft::eraftpb::{Entry, MessageType};
 
@@ -323,30 +323,6 @@ fn requests_that_run_locally_on_a_follower_do_not_time_out() {
     node.turn(0, vec![Input::Built(Some(build_checkpoint(&build)))]);
     node.settle();
     assert!(node.replies.remove(&id).expect("a reply").is_ok());
-}
-
-#[test]
-fn each_downgrade_needs_a_checkpoint_before_the_older_release_can_start() {
-    let mut node = following(None);
-    let release = Release::from_number(Release::default().number() + 1);
-    node.turn(0, vec![Input::Release { member: 1, release }]);
-    node.engines[0].core.control.version.downgrade = Downgrade::Written;
-    let has_newer_formats_after_checkpoint = |node: &mut Node| {
-        node.tick(0);
-        let build = node.build.take().expect("a checkpoint");
-        node.turn(0, vec![Input::Built(Some(build_checkpoint(&build)))]);
-        node.settle();
-        node.engines[0].stats().has_newer_formats
-    };
-    assert!(node.engines[0].stats().has_newer_formats);
-    assert!(!has_newer_formats_after_checkpoint(&mut node));
-    // The operator requests the downgrade again. Both records take effect between two ticks.
-    for downgrade in [Downgrade::Begun, Downgrade::Written] {
-        let version = ClusterVersion { downgrade, ..ClusterVersion::default() };
-        let version = redo::Control::Version(version);
-        node.engines[0].apply_control(&version, &mut Effects::default());
-    }
-    assert!(node.engines[0].stats().has_newer_formats);
 }
 
 /// Core 0 stalled just before it was ready to lead, and another member was elected meanwhile.

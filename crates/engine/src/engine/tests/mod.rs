@@ -18,6 +18,7 @@ mod checkpointing;
 mod corruption;
 mod cross_shard;
 mod digests;
+mod downgrade;
 mod elections;
 mod follower;
 mod imports;

@@ -66,6 +66,9 @@ pub struct CheckpointDirector {
     /// Whether the latest checkpoint or the one in progress has pinned garbage, as last passed to
     /// `Pins::set_behind`. Stays set until a checkpoint without such garbage is complete.
     has_pinned_garbage: bool,
+    /// During a downgrade, whether a checkpoint that the older release can read is complete. It stays
+    /// set during later checkpoints, which follow each other without a pause under a heavy load.
+    is_converted: bool,
     shutdown: Shutdown,
 }
 
@@ -113,6 +116,7 @@ impl CheckpointDirector {
             defragmentation: None,
             finished_defragmentation: None,
             has_pinned_garbage: false,
+            is_converted: false,
             shutdown: Shutdown::default(),
         }
     }
@@ -167,8 +171,7 @@ impl CheckpointDirector {
     /// During a downgrade, whether this member still has data that the older release cannot read.
     /// `releases` has the release that each member runs, by member ID.
     pub fn has_newer_formats(&self, core: &Core, releases: &BTreeMap<u64, Release>) -> bool {
-        let is_rewritten = self.properties.has_older_formats && self.stage.is_idle();
-        if core.control.version.downgrade == Downgrade::No || is_rewritten {
+        if core.control.version.downgrade == Downgrade::No || self.is_converted {
             return false;
         }
         releases.get(&core.members.id).is_some_and(|own| *own > core.release())
@@ -179,6 +182,7 @@ impl CheckpointDirector {
     /// proves that the older release can read this member's data.
     pub fn version_changed(&mut self) {
         self.properties.has_older_formats = false;
+        self.is_converted = false;
     }
 
     /// Called on each tick during shutdown. Stops waiting for the final checkpoint after
@@ -382,6 +386,7 @@ impl CheckpointDirector {
             return self.start_build(core, build, fx);
         }
         self.stage = Stage::Idle;
+        self.is_converted = self.properties.has_older_formats;
         self.policy.on_finished(core.now_ms());
         self.controller.on_finished(core.now_ms());
         self.update_throttle(core, fx);

@@ -1,0 +1,37 @@
+//! When a member reports that the previous release can read its data.
+
+use cored_store::format_version::{ClusterVersion, Downgrade, Release};
+use cored_store::redo;
+
+use super::follower::following;
+use super::*;
+
+#[test]
+fn each_downgrade_needs_a_checkpoint_before_the_older_release_can_start() {
+    let mut node = following(None);
+    let release = Release::from_number(Release::default().number() + 1);
+    node.turn(0, vec![Input::Release { member: 1, release }]);
+    node.engines[0].core.control.version.downgrade = Downgrade::Written;
+    let has_newer_formats_after_checkpoint = |node: &mut Node| {
+        node.tick(0);
+        let build = node.build.take().expect("a checkpoint");
+        node.turn(0, vec![Input::Built(Some(build_checkpoint(&build)))]);
+        node.settle();
+        node.engines[0].stats().has_newer_formats
+    };
+    assert!(node.engines[0].stats().has_newer_formats);
+    assert!(!has_newer_formats_after_checkpoint(&mut node));
+    node.send(0, Request::Checkpoint);
+    node.settle();
+    assert!(node.build.is_some());
+    assert!(!node.engines[0].stats().has_newer_formats, "a later checkpoint changes nothing");
+    // The operator requests the downgrade again. Both records take effect between two ticks.
+    for downgrade in [Downgrade::Begun, Downgrade::Written] {
+        let version = ClusterVersion { downgrade, ..ClusterVersion::default() };
+        let version = redo::Control::Version(version);
+        node.engines[0].apply_control(&version, &mut Effects::default());
+    }
+    assert!(node.engines[0].stats().has_newer_formats);
+    assert!(has_newer_formats_after_checkpoint(&mut node), "it was frozen before those records");
+    assert!(!has_newer_formats_after_checkpoint(&mut node));
+}
