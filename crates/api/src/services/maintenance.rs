@@ -161,6 +161,7 @@ impl Api {
             conditions.iter().filter_map(|condition| status_error(&condition.finding)).collect();
         let ClusterVersion { release, downgrade } = self.queue.view().version;
         let is_enabled = downgrade != Downgrade::No;
+        // A downgrade may have begun since the engine's reply, so `release` alone proves nothing.
         let readable_by = if status.has_newer_formats { Release::OWN } else { release };
         // An entry has many revisions here. In etcd it has at most one, and OpenShift therefore takes
         // the index for an upper bound of the revision when it restores a cluster. Only committed

@@ -41,7 +41,7 @@ pub struct CoreStats {
     pub is_disk_full: bool,
     /// Whether a value in the checkpoint is corrupt or missing. Set only on lane 0's core.
     pub is_corrupt: bool,
-    /// During a downgrade, whether this member still has data that the older release cannot read.
+    /// Whether this member may have data that the previous release cannot read.
     /// Set only on lane 0's core.
     pub has_newer_formats: bool,
     /// Heartbeats that this member sent late as leader.

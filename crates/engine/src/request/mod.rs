@@ -443,7 +443,7 @@ pub struct StatusReply {
     /// The leader's ID, or 0 if unknown.
     pub leader: u64,
     pub is_disk_full: bool,
-    /// During a downgrade, whether this member has data that the older release cannot read.
+    /// Whether this member may have data that the previous release cannot read.
     pub has_newer_formats: bool,
     /// The active alarms, by kind and member.
     pub alarms: Vec<pb::AlarmMember>,

@@ -35,3 +35,13 @@ fn each_downgrade_needs_a_checkpoint_before_the_older_release_can_start() {
     assert!(has_newer_formats_after_checkpoint(&mut node), "it was frozen before those records");
     assert!(!has_newer_formats_after_checkpoint(&mut node));
 }
+
+/// A status has the flag from core 0, and the cluster version that the caller's core has a moment later.
+#[test]
+fn a_member_has_the_newer_formats_before_it_learns_of_a_downgrade() {
+    let mut node = following(None);
+    for (release, has_newer_formats) in [(Release::OLDEST, false), (Release::OWN, true)] {
+        node.engines[0].core.control.version.release = release;
+        assert_eq!(node.engines[0].stats().has_newer_formats, has_newer_formats);
+    }
+}

@@ -168,13 +168,14 @@ impl CheckpointDirector {
         self.policy.full_memory()
     }
 
-    /// During a downgrade, whether this member still has data that the older release cannot read.
-    /// `releases` has the release that each member runs, by member ID.
+    /// Whether this member may have data that the previous release cannot read. `releases` has the
+    /// release that each member runs, by member ID.
     pub fn has_newer_formats(&self, core: &Core, releases: &BTreeMap<u64, Release>) -> bool {
-        if core.control.version.downgrade == Downgrade::No || self.is_converted {
-            return false;
+        if core.control.version.downgrade == Downgrade::No {
+            return core.release() > Release::OLDEST;
         }
-        releases.get(&core.members.id).is_some_and(|own| *own > core.release())
+        !self.is_converted
+            && releases.get(&core.members.id).is_some_and(|own| *own > core.release())
     }
 
     /// Called when the cluster version changes, for example because a downgrade was canceled or
