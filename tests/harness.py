@@ -151,7 +151,7 @@ class Cluster:
                 if statuses[0].get("leader") in ids:
                     return ids.index(statuses[0]["leader"])
             time.sleep(0.02)
-        sys.exit(f"{self.name} has no leader:\n" + open(f"{self.name}-0.log").read()[-2000:])
+        raise AssertionError(f"{self.name} has no leader:\n" + open(f"{self.name}-0.log").read()[-2000:])
 
     def kill(self):
         for process in self.processes:
