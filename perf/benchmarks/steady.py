@@ -14,14 +14,12 @@ import os
 
 from common.chart import time_chart
 from common.report import goal, number, ratio, table
-from common.saturation import KEY_BYTES, VALUE_BYTES, Cost, Writer, limited_servers
+from common.saturation import KEY_BYTES, RETENTION_S, VALUE_BYTES, Cost, Writer, add_warmup_flags, limited_servers, warm_up_server
 
 TITLE = "The steady state"
 DURATION = "25 minutes, and 20 more for a baseline"
 NEEDS = "root, 10 GB of disk, and optionally etcd"
 
-RETENTION_S = 3
-ETCD_WARMUP_S = 5 * RETENTION_S
 DISTRIBUTIONS = {"uniform": "uniform", "zipf": "Zipf", "queue": "ascending with deletions"}
 
 
@@ -78,9 +76,7 @@ def measure(name, server, row, options, report, results):
     with limited_servers(f"{name}-{server}", options.binaries[server], row.members, options.loadgen, memory_mib, **flags) as servers:
         writer = Writer(servers, row.keys, row.distribution)
         writer.fill()
-        is_steady = writer.warm_up(min(options.warmup, ETCD_WARMUP_S) if is_etcd else options.warmup)
-        if not is_steady and not is_etcd:
-            report.problems.append(f"{name}, {server}: the warm-up was cut off after {options.warmup:g} s")
+        warm_up_server(writer, server, options, report)
         cost = writer.measure(options.seconds)
         metrics = servers.metrics(0)
         index_percent = ratio(metrics.get("cored_index_bytes"), metrics.get("cored_index_limit_bytes", 0) / 100)
@@ -173,7 +169,7 @@ def add_flags(parser):
     parser.add_baseline()
     parser.add_size("--rows", row_names, default=",".join(ROWS), quick="small,queue,three", help="the rows to run")
     parser.add_size("--scale", float, default=1, quick=0.01, help="a factor for the keys of every row")
-    parser.add_size("--warmup", float, default=240, quick=0.5, help="the most seconds of a warm-up")
+    add_warmup_flags(parser)
     parser.add_size("--seconds", float, default=20, quick=1, help="the length of a measurement")
     parser.add_size("--kills", int, default=3, quick=1, help="how often a member is killed and restarted")
     parser.add_argument("--flag", action="append", default=[], metavar="NAME=VALUE", help="a flag for cored and the baseline")

@@ -13,6 +13,10 @@ VALUE_BYTES = 256
 WARMUP_WRITES_PER_KEY = 1.2
 # A small store needs several checkpoints and compactions all the same.
 WARMUP_WRITES_MIN = 1_000_000
+RETENTION_S = 3
+# etcd has no cleaning, so its rate is level after a few compactions.
+ETCD_WARMUP_S = 5 * RETENTION_S
+FILL_TIMEOUT_S = 300
 QUOTA_BYTES = 64 << 30
 
 
@@ -54,7 +58,7 @@ class Writer:
         self.rates = []
 
     def fill(self):
-        self.servers.load(self.servers.leader(), f"fill {self.shape} --clients 4")
+        self.servers.load(self.servers.leader(), f"fill {self.shape} --clients 4", FILL_TIMEOUT_S)
 
     def warm_up(self, limit_s):
         """Writes until the state is steady, or for `limit_s`. Returns whether it is steady."""
@@ -98,6 +102,22 @@ class Writer:
             cores_s += sum(core_seconds(thread_seconds(process.pid)))
         written_bytes = sum(self.servers.written_bytes(member) for member in range(len(self.servers.processes)))
         return self.servers.cpu_s(), cores_s, written_bytes
+
+
+def add_warmup_flags(parser):
+    parser.add_size("--warmup", float, default=240, quick=0.5, help="the most seconds of a warm-up")
+    parser.add_argument("--baseline-warmup", type=float, help="the same for a slower baseline; default: --warmup")
+
+
+def warm_up_server(writer, server, options, report):
+    """Warms up within the limit that the flags give to `server`, and reports it if that was too short."""
+    limit_s = options.warmup
+    if server == "etcd":
+        limit_s = min(limit_s, ETCD_WARMUP_S)
+    if server == "baseline" and options.baseline_warmup:
+        limit_s = options.baseline_warmup
+    if not writer.warm_up(limit_s) and server != "etcd":
+        report.problems.append(f"{writer.servers.name}: the warm-up was cut off after {limit_s:g} s")
 
 
 def core_seconds(threads):

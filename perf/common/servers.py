@@ -121,9 +121,12 @@ class Servers(Cluster):
         return [self.loadgen, "--keep", "--key-prefix=", "--key-size=8", *flags.split(), f"--endpoints={endpoints}",
                 f"--server-pid={pids}", "--patience=60s", "--quiet", "--json=-"]
 
-    def load(self, member, flags):
+    def load(self, member, flags, timeout_s=None):
         """Runs cored-loadgen, and returns its result. Fails if a request has failed or an event is missing."""
-        done = subprocess.run(self.load_command(member, flags), stdout=subprocess.PIPE)
+        try:
+            done = subprocess.run(self.load_command(member, flags), stdout=subprocess.PIPE, timeout=timeout_s)
+        except subprocess.TimeoutExpired:
+            raise AssertionError(f"{self.name}: {flags}: stopped after {timeout_s} s") from None
         assert done.returncode in (0, 3), f"{self.name}: {flags}: exit code {done.returncode}"
         result = json.loads(done.stdout)
         assert not result["errors"] and not result["unanswered"], f"{self.name}: {flags}: {result['errors']}"
