@@ -1,26 +1,20 @@
-"""Compares etcd and cored with one member and with three, for the README and docs/measurements.md.
+"""Compares etcd and cored with one member and with three, on a small store, for docs/measurements.md.
 
 - memory after the same number of puts, and that of an idle store;
 - puts from 1, 8 and 1,000 clients and at a moderate rate, and linearizable ranges: throughput, latency, and the CPU time
   of all members;
 - with one member: etcd's own load tool, and the restart after kill -9;
-- with three: the latency of puts at fixed rates, which double until the cluster cannot keep up;
-- with three: the longest gap between acknowledged puts of four writers with a one-second timeout, when the leader is killed,
-  shut down or frozen. A frozen leader (SIGSTOP) closes no connections, so to its peers it looks like a lost machine.
+- with three: the latency of puts at fixed rates, which double until the cluster cannot keep up.
 
-For a steady state, the loads overwrite existing keys, and both servers compact twice during each measurement.
+The loads overwrite existing keys, and both servers compact twice during each measurement.
 Ratios are computed within a round, whose rows follow each other within seconds. The report shows their medians.
 A maximum is the largest of all rounds, because a median of maxima would hide a rare pause.
 """
 
 import contextlib
-import http.client
-import json
 import re
-import signal
 import statistics
 import subprocess
-import threading
 import time
 
 from common.chart import log_chart
@@ -36,7 +30,6 @@ NEEDS = "etcd and its tool `benchmark`"
 SIZES = {1: "One member", 3: "Three members"}
 SATURATED = "--clients 1000 --conns 99"
 MODERATE_RATE = 2000
-WRITERS = 4
 FIRST_RATE = 500
 # A cluster keeps up with a rate if it completes this share of it.
 KEEPS_UP = 0.97
@@ -67,71 +60,7 @@ FIGURES = {
     "idle percent": "idle: percent of a CPU, each member",
     "restart ms": "restart of the idle store after kill -9 (ms)",
     "restart max": "restart: worst attempt (ms)",
-    "kill ms": "leader killed: ms without a put",
-    "kill max": "leader killed: worst attempt (ms)",
-    "stop ms": "leader shut down: ms without a put",
-    "stop max": "leader shut down: worst attempt (ms)",
-    "freeze ms": "leader frozen: ms without a put",
-    "freeze max": "leader frozen: worst attempt (ms)",
 }
-
-
-class Writers:
-    """Clients that put continuously. Each uses one member until a request fails, and then the next."""
-
-    def __init__(self, ports):
-        self.ports = ports
-        self.is_running = True
-        # When each acknowledged put was sent, and when it was acknowledged.
-        self.puts = []
-        self.threads = [threading.Thread(target=self.write, args=(index,)) for index in range(WRITERS)]
-
-    def __enter__(self):
-        for thread in self.threads:
-            thread.start()
-        return self
-
-    def __exit__(self, *_):
-        self.is_running = False
-        for thread in self.threads:
-            thread.join()
-
-    def write(self, index):
-        body = json.dumps({"key": b64(f"w{index}"), "value": "eA=="})
-        connection = None
-        while self.is_running:
-            try:
-                connection = connection or http.client.HTTPConnection("127.0.0.1", self.ports[index % len(self.ports)], timeout=1)
-                sent_at = time.monotonic()
-                connection.request("POST", "/v3/kv/put", body)
-                response = connection.getresponse()
-                response.read()
-                if response.status != 200:
-                    raise OSError(response.status)
-                self.puts.append((sent_at, time.monotonic()))
-            except (OSError, http.client.HTTPException):
-                connection = None
-                index = index + 1
-
-    def wait_for_writes(self):
-        """Waits until a put that is sent at least 0.3 s from now has been acknowledged."""
-        since = time.monotonic() + 0.3
-        until("writes resume", lambda: self.puts and self.puts[-1][0] > since)
-
-
-def failover_ms(servers, signal_number):
-    """Signals the leader under write load, restarts it, and returns the longest gap between acknowledged puts."""
-    leader = servers.leader()
-    with Writers(servers.clients) as writers:
-        writers.wait_for_writes()
-        before = len(writers.puts)
-        servers.processes[leader].send_signal(signal_number)
-        if signal_number != signal.SIGSTOP:
-            servers.processes[leader].wait()
-        writers.wait_for_writes()
-    servers.restart(leader)
-    times = sorted(acknowledged_at for _, acknowledged_at in writers.puts[before - 1 :])
-    return 1000 * max(after - before for before, after in zip(times, times[1:]))
 
 
 def rss_mib(servers):
@@ -157,9 +86,6 @@ class Comparison:
         print(f"{len(servers.processes)} × {servers.name:<9}{row:<10}{shown}", flush=True)
         for name, value in figures.items():
             self.figures.setdefault((len(servers.processes), f"{row} {name}", servers.name), []).append(value)
-
-    def note_attempt(self, row, servers, ms):
-        self.note(row, servers, ms=ms, max=ms)
 
     def load(self, row, servers, member, kind, flags, latency_unit_ms=1):
         seconds = self.options.seconds
@@ -227,12 +153,10 @@ class Comparison:
 
             # The light loads come first, so that they do not pay for background work after a saturated one.
             self.idle(clusters)
-            for servers in turns(self.options.kills):
-                if members == 1:
-                    self.note_attempt("restart", servers, 1000 * servers.restart(0))
-                    continue
-                for row, signal_number in ("kill", signal.SIGKILL), ("stop", signal.SIGTERM), ("freeze", signal.SIGSTOP):
-                    self.note_attempt(row, servers, failover_ms(servers, signal_number))
+            if members == 1:
+                for servers in turns(self.options.kills):
+                    restart_ms = 1000 * servers.restart(0)
+                    self.note("restart", servers, ms=restart_ms, max=restart_ms)
             for servers in turns(self.options.rounds):
                 self.load("put-1", servers, servers.leader(), "put", "--clients 1", latency_unit_ms=0.001)
             for servers in turns(self.options.rounds):
@@ -284,7 +208,7 @@ class Comparison:
         options = self.options
         body = (
             f"Keys have 8 bytes and values 256. CPU is the time per operation, summed over the members. Loads are medians of "
-            f"{options.rounds} rounds of {options.seconds:g} s, restarts and outages of {options.kills} attempts, and a ratio is the "
+            f"{options.rounds} rounds of {options.seconds:g} s, restarts of {options.kills} attempts, and a ratio is the "
             f"median of cored / etcd within each round. A maximum is the largest of all rounds, and its ratio that of the two "
             f"maxima. Memory and etcd's benchmark are measured once. Both servers compact "
             f"every {self.compaction_s} s, except for the memory after {self.puts:,} puts.\n\n"
@@ -302,8 +226,6 @@ class Comparison:
             goal("the same: puts per second / etcd's", self.ratio(3, "put rate"), "≥", 3),
             goal("put, one client: p50 / etcd's", self.ratio(3, "put-1 p50"), "≤", 0.5),
             goal("range, 1,000 clients: CPU / etcd's", self.ratio(3, "range cpu"), "≤", 0.4),
-            goal(FIGURES["kill ms"], self.summary(3, "kill ms", "cored"), "≤", 300),
-            goal(FIGURES["stop ms"], self.summary(3, "stop ms", "cored"), "≤", 50),
             goal(FIGURES["idle percent"], self.summary(3, "idle percent", "cored"), "≤", 1),
         ])  # fmt: skip
 
@@ -313,7 +235,7 @@ def add_flags(parser):
     parser.add_baseline()
     parser.add_size("--rounds", int, default=3, quick=1, help="how often each load is measured")
     parser.add_size("--seconds", float, default=10, quick=0.3, help="the length of a measurement")
-    parser.add_size("--kills", int, default=5, quick=1, help="how often each restart and outage is measured")
+    parser.add_size("--kills", int, default=5, quick=1, help="how often the restart is measured")
 
 
 def run(options, report):

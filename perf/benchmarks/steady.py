@@ -2,6 +2,7 @@
 
 Each row fills a store, and saturates it until it has been overwritten 1.2 times, and with at least a million writes. Only
 then does the measurement start. At the end, a member is killed and restarted. A chart shows each row's rate over time.
+With three members, the leader is then killed, shut down and frozen, while a few clients write.
 
 etcd always runs without a memory limit, because it needs more than most rows have. It has no cleaning, so its warm-up lasts
 only a few compactions. The report is rewritten after each run.
@@ -11,8 +12,10 @@ The rows:
 
 import dataclasses
 import os
+import statistics
 
 from common.chart import time_chart
+from common.failover import FAILURES, WRITERS, failover_ms
 from common.report import goal, number, ratio, table
 from common.saturation import KEY_BYTES, RETENTION_S, VALUE_BYTES, Cost, Writer, add_warmup_flags, limited_servers, warm_up_server
 
@@ -64,10 +67,12 @@ class Result:
     rates: list
     index_percent: float | None
     restart_s: float | None = None
+    # The time without a put in each attempt, by the name in `FAILURES`.
+    outages_ms: dict = dataclasses.field(default_factory=dict)
 
 
 def measure(name, server, row, options, report, results):
-    """Adds the result to `results`, even if a restart fails afterwards."""
+    """Adds the result to `results`, even if a restart or a failover fails afterwards."""
     is_etcd = server == "etcd"
     flags = {"auto_compaction_retention": f"{RETENTION_S}s"}
     if not is_etcd:
@@ -89,6 +94,11 @@ def measure(name, server, row, options, report, results):
             # With several members this is a follower, so that the time includes no election.
             member = (servers.leader() + 1) % row.members
             result.restart_s = max(servers.restart(member), result.restart_s or 0)
+        if row.members > 1:
+            for _ in range(options.failovers):
+                for failure, signal_number in FAILURES.items():
+                    outage_ms = failover_ms(servers, signal_number)
+                    result.outages_ms.setdefault(failure, []).append(outage_ms)
 
 
 def figures(rows, servers, results):
@@ -105,6 +115,28 @@ def figures(rows, servers, results):
         "peak memory (MiB)", "index (% of budget)", "restart (s)",
     ]  # fmt: skip
     return table(heading, lines)
+
+
+def outage_ms(results, server, failure, summary=statistics.median):
+    result = results.get(("three", server))
+    attempts = result.outages_ms.get(failure) if result else None
+    return summary(attempts) if attempts else None
+
+
+def failover_text(options, results):
+    if outage_ms(results, "cored", "killed") is None:
+        return ""
+    lines = []
+    for failure in FAILURES:
+        for label, summary in ("ms without a put", statistics.median), ("worst attempt (ms)", max):
+            cells = [number(outage_ms(results, server, failure, summary)) for server in options.binaries]
+            lines.append([f"leader {failure}: {label}", *cells])
+    return (
+        f"## Failover\n\nThese are the members of the row `three`, after its load has stopped. {WRITERS} clients put in a loop, "
+        "and turn to the next member after an error or a second without a response. An outage is the longest time between two "
+        f"acknowledged puts, and the median of {options.failovers} attempts is shown.\n\n"
+        f"{table(['failover', *options.binaries], lines)}\n"
+    )
 
 
 def goals(results, has_baseline):
@@ -129,6 +161,8 @@ def goals(results, has_baseline):
             ("Longest stop (ms): throttled-2", cost("throttled-2", "longest_stop_ms"), 40),
             ("Longest stop (ms): throttled-16", cost("throttled-16", "longest_stop_ms"), 40),
             ("Longest restart with 1 GiB (s)", max(restarts, default=None), 5),
+            ("Leader killed: ms without a put", outage_ms(results, server, "killed"), 300),
+            ("Leader shut down: ms without a put", outage_ms(results, server, "shut down"), 50),
         ]
 
     heading = ["goal", "measured", "bound", "met"]
@@ -147,7 +181,8 @@ def text(rows, options, report, results):
         "time and written bytes are the sums of all members. A deletion counts as a write of its key. The longest stop is the "
         "longest time without any response. A restart lasts from the start of the process after `kill -9` to its first "
         f"linearizable read, and the longest of {options.kills} is shown. etcd has no memory limit.\n\n"
-        f"{figures(rows, options.binaries, results)}\n## Goals\n\n{goals(results, bool(options.baseline))}\n## The rate over time\n"
+        f"{figures(rows, options.binaries, results)}\n{failover_text(options, results)}"
+        f"## Goals\n\n{goals(results, bool(options.baseline))}\n## The rate over time\n"
     )
     for name, row in rows.items():
         lines = {server: results[name, server].rates for server in options.binaries if (name, server) in results}
@@ -172,6 +207,7 @@ def add_flags(parser):
     add_warmup_flags(parser)
     parser.add_size("--seconds", float, default=20, quick=1, help="the length of a measurement")
     parser.add_size("--kills", int, default=3, quick=1, help="how often a member is killed and restarted")
+    parser.add_size("--failovers", int, default=3, quick=1, help="how often the leader of three fails in each way")
     parser.add_argument("--flag", action="append", default=[], metavar="NAME=VALUE", help="a flag for cored and the baseline")
 
 
