@@ -11,7 +11,6 @@ import contextlib
 import functools
 import os
 import subprocess
-import threading
 import time
 
 from common.report import goal, number, ratio, table
@@ -79,23 +78,6 @@ class Member(Servers):
         finally:
             load.kill_and_wait()
 
-    @contextlib.contextmanager
-    def compacting(self):
-        has_ended = threading.Event()
-
-        def compact():
-            while not has_ended.wait(COMPACTION_INTERVAL_S):
-                # It fails if nothing was written since the last one.
-                call(self.clients[0], "/v3/kv/compaction", {"revision": self.revision()})
-
-        with concurrent.futures.ThreadPoolExecutor() as pool:
-            compactions = pool.submit(compact)
-            try:
-                yield
-            finally:
-                has_ended.set()
-            compactions.result()
-
 
 def seconds(work):
     began = time.monotonic()
@@ -143,7 +125,7 @@ def measure(member, window_s, found, report):
     for index in range(LEASES):
         lease = member.post("lease/grant", {"TTL": 36000})["ID"]
         member.post("kv/put", {"key": b64(f"{index * member.keys // LEASES:08}/leased"), "lease": lease})
-    with member.compacting():
+    with member.compacting(COMPACTION_INTERVAL_S):
         found["warmup"] = member.warm_up()
         with report.step(member.name):
             serve(member, window_s, found)
@@ -161,7 +143,7 @@ def join(options, keys):
         wrapper, new_wrapper = (stack.enter_context(memory_cgroup(options.memory_mib)) for _ in range(2))
         leader = stack.enter_context(Member("leader", options.cored, wrapper, keys, options))
         leader.fill()
-        stack.enter_context(leader.compacting())
+        stack.enter_context(leader.compacting(COMPACTION_INTERVAL_S))
         leader.warm_up()
         drop_caches()
         client, peer = map(url, free_ports(2))

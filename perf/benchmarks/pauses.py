@@ -3,6 +3,10 @@
 One client puts a key at the leader, and another reads it at a follower, every 5 ms. They retry a request that fails, and the
 retries count toward its time. The events run on one cluster for each server and round, in the order of --events' default.
 
+The store and the memory are those of the row `three` of `steady`, and the same load overwrites the store until it is in its
+steady state. That load and its compactions stop before the first event. The events that write many keys come after the
+restart of a follower and the defragmentation, so that these two still find the store as the load has left it.
+
 What the members log during each event is kept in pauses-logs in --dir. cored logs each request that takes over 50 ms.
 """
 
@@ -19,19 +23,23 @@ import subprocess
 import threading
 import time
 
+from benchmarks.steady import ROWS
 from common.report import number, table
-from common.servers import Servers, take_turns
+from common.saturation import RETENTION_S, VALUE_BYTES, Writer, add_warmup_flags, limited_servers, memory_limit, warm_up_server
+from common.servers import take_turns
 from harness import TIMEOUT_S, b64, call, free_ports, until, url
 
 TITLE = "Pauses"
-DURATION = "15 minutes"
-NEEDS = "etcd and etcdctl"
+DURATION = "20 minutes"
+NEEDS = "root, etcd and etcdctl"
 
 INTERVAL_S = 0.005
 GOAL_MS = 50
 TXN_OPS = 10_000
+STORE = ROWS["three"]
+# The load's keys are numbers with leading zeros.
+PREFIX = "0"
 # The sizes with the default of --keys. They scale with that flag.
-KEYS = 500_000
 DELETED_KEYS = 200_000
 LEASED_KEYS = 50_000
 # Values of 40,000 bytes: more than the 256 MiB of WAL after which cored writes a checkpoint.
@@ -52,7 +60,7 @@ def event(label):
 
 
 def scaled(size, options):
-    return max(1, size * options.keys // KEYS)
+    return max(1, size * options.keys // STORE.keys)
 
 
 @dataclasses.dataclass(order=True)
@@ -92,12 +100,34 @@ def bystander(port, path, request, stop):
 class Run:
     """The events on one cluster."""
 
-    def __init__(self, servers, options):
+    def __init__(self, servers, memory_mib, options):
         self.servers = servers
+        self.memory_mib = memory_mib
         self.options = options
-        self.keys = f"--key-prefix k/ --key-size 16 --keys {options.keys}"
+        self.writer = Writer(servers, options.keys)
+        self.keys = self.writer.shape
+        # The first revision that `write_history` has written.
+        self.history_start = None
+
+    def reach_steady_state(self, server, report):
+        self.writer.fill()
+        # Automatic compactions would continue, and add their pauses to those of every event.
+        with self.servers.compacting(RETENTION_S):
+            warm_up_server(self.writer, server, self.options, report)
         self.find_roles()
-        servers.load(self.leader, f"fill {self.keys} --clients 8")
+        # This waits for the earlier compactions, which etcd has queued. The put gives it a revision that is not yet compacted.
+        self.post("kv/put", {"key": b64("bystander")})
+        self.compact()
+
+    def compact(self):
+        request = {"revision": self.servers.revision(self.leader), "physical": True}
+        self.servers.post("kv/compaction", request, self.leader, timeout_s=300)
+
+    def write_history(self):
+        """Writes one more version of each key, unless an earlier event has done so."""
+        if self.history_start is None:
+            self.history_start = self.servers.revision(self.leader) + 1
+            self.writer.fill()
 
     def find_roles(self):
         self.leader = self.servers.leader()
@@ -106,7 +136,6 @@ class Run:
 
     def measure(self, name):
         """Returns the slowest put and the slowest read of an event."""
-        self.find_roles()
         self.log_path = pathlib.Path(self.options.logs, f"{self.servers.name}-{name}.log")
         _, method = EVENTS[name]
         method(self)
@@ -168,17 +197,7 @@ class Run:
     @event("A list of all keys")
     def list(self):
         with self.bystanders():
-            self.etcdctl("get", "--prefix", "k/")
-
-    @event("A watch from the first revision")
-    def watch(self):
-        self.post("kv/put", {"key": b64("k/last"), "value": b64("1")})
-        command = self.etcdctl_command("watch", "--prefix", "k/", "--rev=1")
-        with self.bystanders(), subprocess.Popen(command, stdout=subprocess.PIPE) as watcher:
-            try:
-                subprocess.run(["grep", "-qx", "k/last"], stdin=watcher.stdout, check=True, timeout=600)
-            finally:
-                watcher.kill()
+            self.etcdctl("get", "--prefix", PREFIX)
 
     @event("`HashKV`")
     def hashkv(self):
@@ -191,6 +210,28 @@ class Run:
             self.etcdctl("snapshot", "save", "backup.db")
         os.remove("backup.db")
 
+    @event("The other follower is killed and restarts")
+    def follower_restart(self):
+        with self.bystanders():
+            self.servers.restart(self.other)
+
+    @event("Defragmentation of the leader")
+    def defragmentation(self):
+        with self.bystanders():
+            self.post("maintenance/defragment", {})
+
+    @event("A watch that replays one version of each key")
+    def watch(self):
+        self.write_history()
+        last_key = f"{PREFIX}/last"
+        self.post("kv/put", {"key": b64(last_key), "value": b64("1")})
+        command = self.etcdctl_command("watch", "--prefix", PREFIX, f"--rev={self.history_start}")
+        with self.bystanders(), subprocess.Popen(command, stdout=subprocess.PIPE) as watcher:
+            try:
+                subprocess.run(["grep", "-qx", last_key], stdin=watcher.stdout, check=True, timeout=300)
+            finally:
+                watcher.kill()
+
     @event("Writes of 20 MB/s, until after a checkpoint")
     def checkpoint(self):
         flags = f"--key-prefix large/ --key-size 16 --keys 100 --val-size 40000 --rate 500 --requests {scaled(CHECKPOINT_PUTS, self.options)}"
@@ -199,14 +240,9 @@ class Run:
 
     @event("Compaction of one version of each key")
     def compaction(self):
-        self.servers.load(self.leader, f"fill {self.keys} --clients 8")
+        self.write_history()
         with self.bystanders():
-            self.post("kv/compaction", {"revision": self.servers.revision(self.leader), "physical": True})
-
-    @event("Defragmentation of the leader")
-    def defragmentation(self):
-        with self.bystanders():
-            self.post("maintenance/defragment", {})
+            self.compact()
 
     @event("Deleting {deleted:,} keys")
     def delete(self):
@@ -240,11 +276,6 @@ class Run:
         with self.bystanders():
             self.servers.load(self.leader, f"put {self.keys} --rate 500 --warmup 0s --duration {scaled(FALLING_S, self.options)}s")
 
-    @event("The other follower is killed and restarts")
-    def follower_restart(self):
-        with self.bystanders():
-            self.servers.restart(self.other)
-
     @event("A learner joins, and is promoted")
     def join(self):
         servers = self.servers
@@ -254,13 +285,14 @@ class Run:
             """etcd rejects a change until all members have been connected for some seconds."""
             return until(path, lambda: call(servers.clients[self.leader], f"/v3/cluster/member/{path}", request, TIMEOUT_S))
 
-        with self.bystanders():
-            added = change("add", {"peerURLs": [url(peer)], "isLearner": True})["member"]["ID"]
-            servers.start_added(client, peer)
-            change("promote", {"ID": added})
-            servers.wait_for_read(3)
-        change("remove", {"ID": added})
-        servers.discard_last()
+        with memory_limit(self.memory_mib) as wrapper, contextlib.ExitStack() as cleanup:
+            with self.bystanders():
+                added = change("add", {"peerURLs": [url(peer)], "isLearner": True})["member"]["ID"]
+                servers.start_added(client, peer, wrapper)
+                cleanup.callback(servers.discard_last)
+                change("promote", {"ID": added})
+                servers.wait_for_read(3)
+            change("remove", {"ID": added})
 
     @event("The other follower takes the lead")
     def transfer(self):
@@ -289,9 +321,10 @@ def text(results, options):
         rows.append([label, *cells, verdict])
     columns = [f"{server}: {kind}" for server in options.servers for kind in ("put", "read")]
     return (
-        f"Three members hold {options.keys:,} keys with values of 256 bytes. One client puts a key at the leader, and another "
-        f"reads it at a follower, every 5 ms, over HTTP/1.1. The table has their slowest request in ms, in each round. The goal "
-        f"is at most {GOAL_MS} ms, and no more than etcd.\n\n{table(['event', *columns, 'met'], rows)}"
+        f"Three members hold {options.keys:,} keys with values of {VALUE_BYTES} bytes. Each cored member has {STORE.memory_mib:,} MiB, "
+        "and etcd has no memory limit. The store is first overwritten until it is in its steady state, and then that load stops."
+        "\n\nOne client puts a key at the leader, and another reads it at a follower, every 5 ms, over HTTP/1.1. The table has their "
+        f"slowest request in ms, in each round. The goal is at most {GOAL_MS} ms, and no more than etcd.\n\n{table(['event', *columns, 'met'], rows)}"
     )
 
 
@@ -311,7 +344,8 @@ def add_flags(parser):
     parser.add_baseline()
     parser.add_argument("--servers", type=names_of(["cored", "baseline", "etcd"]), help="such as cored; default: all")
     parser.add_argument("--events", type=names_of(EVENTS), default=",".join(EVENTS), help=f"default: {', '.join(EVENTS)}")
-    parser.add_size("--keys", int, default=KEYS, quick=5000, help="the size of the store; the events scale with it")
+    parser.add_size("--keys", int, default=STORE.keys, quick=10_000, help="the size of the store; the events scale with it")
+    add_warmup_flags(parser)
     parser.add_size("--rounds", int, default=2, quick=1, help="how often each server runs")
     parser.add_argument("--flag", action="append", default=[], metavar="NAME=VALUE", help="for cored, such as min-shards=2")
 
@@ -333,11 +367,19 @@ def run(options, report):
                     flag_name, _, value = flag.partition("=")
                     flags[flag_name.replace("-", "_")] = value
             cluster = f"{server}-{round_index + 1}"
-            with report.step(cluster), Servers(cluster, options.binaries[server], 3, options.loadgen, **flags) as servers:
-                events = Run(servers, options)
+            binary = options.binaries[server]
+            memory_mib = None if server == "etcd" else STORE.memory_mib
+            with report.step(cluster), limited_servers(cluster, binary, 3, options.loadgen, memory_mib, **flags) as servers:
+                events = Run(servers, memory_mib, options)
+                events.reach_steady_state(server, report)
                 for name in options.events:
+                    # If a member has exited, this fails, and skips the events that would each wait for it.
+                    events.find_roles()
                     with report.step(f"{cluster}: {name}"):
                         slowest = events.measure(name)
                         results.setdefault((name, server), []).append(slowest)
+            report.write(text(results, options))
+            # Deleting the data may stall the disk, which must not fall into the next measurement.
+            os.sync()
     print(f"the members' logs: {options.logs}")
     return text(results, options)

@@ -34,11 +34,16 @@ class Cost:
     peak_mib: float
 
 
+def memory_limit(mib):
+    """Like `memory_cgroup`, but `None` means no limit."""
+    return memory_cgroup(mib) if mib else contextlib.nullcontext([])
+
+
 @contextlib.contextmanager
 def limited_servers(name, binary, members, loadgen, memory_mib, **flags):
     """Yields `Servers` of which each has a cgroup with `memory_mib`, or no limit if that is `None`."""
     with contextlib.ExitStack() as stack:
-        wrappers = [stack.enter_context(memory_cgroup(memory_mib)) if memory_mib else [] for _ in range(members)]
+        wrappers = [stack.enter_context(memory_limit(memory_mib)) for _ in range(members)]
         yield stack.enter_context(Servers(name, binary, members, loadgen, wrappers, **{"quota_backend_bytes": QUOTA_BYTES} | flags))
 
 

@@ -1,9 +1,12 @@
 """Starts etcd or cored in the current directory, and runs cored-loadgen against it."""
 
+import concurrent.futures
+import contextlib
 import json
 import os
 import re
 import subprocess
+import threading
 import time
 import urllib.request
 
@@ -41,12 +44,12 @@ class Servers(Cluster):
         self.started.append(super().start(index))
         return self.started[-1]
 
-    def start_added(self, client_port, peer_port):
+    def start_added(self, client_port, peer_port, wrapper):
         """Starts a member that has been added to the cluster."""
         member = len(self.clients)
         self.clients.append(client_port)
         self.peers.append(peer_port)
-        self.wrappers.append([])
+        self.wrappers.append(wrapper)
         self.initial_cluster += f",m{member}={url(peer_port)}"
         self.flags["initial_cluster_state"] = "existing"
         self.processes.append(self.start(member))
@@ -78,6 +81,24 @@ class Servers(Cluster):
         """The revision of a linearizable read, or None if the read fails."""
         response = call(self.clients[member], "/v3/kv/range", {"key": b64("x")})
         return int(response["header"]["revision"]) if response else None
+
+    @contextlib.contextmanager
+    def compacting(self, interval_s):
+        """Compacts the whole history at this interval, but only during its block."""
+        has_ended = threading.Event()
+
+        def compact():
+            while not has_ended.wait(interval_s):
+                # It fails if nothing was written since the last one.
+                call(self.clients[0], "/v3/kv/compaction", {"revision": self.revision()})
+
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            compactions = pool.submit(compact)
+            try:
+                yield
+            finally:
+                has_ended.set()
+            compactions.result()
 
     def __enter__(self):
         return self
