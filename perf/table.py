@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Generates the figures and charts of README.md and docs/measurements.md from perf/reports.
 
-Usage: perf/table.py            rewrite them from the reports steady, cluster, pauses, capacity and scaling-gain
+Usage: perf/table.py            rewrite them from the reports steady, cluster, pauses, large-store, capacity and scaling-gain
        perf/table.py --check    fail if any differs from the reports
 
 A page marks each generated part with the comments BEGIN and END. In a table, a figure that a report lacks becomes a dash.
@@ -28,6 +28,8 @@ STEADY_COLUMNS = {
     "writes per second": max, "CPU per write (µs)": min, "written per byte": min, "longest stop (ms)": min,
     "peak memory (MiB)": min, "restart (s)": min,
 }  # fmt: skip
+# The starts of the labels of the main figures in the report on the large store.
+LARGE_STORE_FIGURES = ("Fill", "Uniform", "Bytes written", "1,000 ", "Anonymous memory", "Disk", "Backup", "Start")
 
 
 class Report:
@@ -164,6 +166,27 @@ def steady_lines():
         table_row(f"Keys, distribution and cored's memory ({steady.source()})", *STEADY_COLUMNS),
         "|---|" + "---:|" * len(STEADY_COLUMNS),
         *(table_row(store, *(cells(row, *column) for column in STEADY_COLUMNS.items())) for row, store in steady.stores.items()),
+    ]
+
+
+def rate_lines():
+    steady = Steady()
+    lines = []
+    for row in "small", "large":
+        store = steady.stores[row]
+        lines += ["", f"**{store}**", "", f"![Writes per second over time with {store}](../perf/reports/steady.{row}.svg)"]
+    return lines[1:]
+
+
+def large_store_lines():
+    report = Report("large-store")
+    rows = [row for row in report.rows("") if row[""].startswith(LARGE_STORE_FIGURES)]
+    return [
+        report.find(r"(?m)^(One member in .*? s\.) "),
+        "",
+        table_row(f"Figure ({report.source()})", "cored"),
+        "|---|---:|",
+        *(table_row(row[""], rounded(value(row["cored"]))) for row in rows),
     ]
 
 
@@ -304,8 +327,9 @@ def files():
     return {
         "README.md": page("README.md", figures=headline_lines(), table=short_table_lines()),
         "docs/measurements.md": page(
-            "docs/measurements.md", steady=steady_lines(), cluster=cluster_lines(), pauses=pauses_lines(),
-            kubernetes=kubernetes_lines(), scaling=[scaling_line()], losses=loss_lines(),
+            "docs/measurements.md", steady=steady_lines(), rates=rate_lines(), large=large_store_lines(),
+            cluster=cluster_lines(), pauses=pauses_lines(), kubernetes=kubernetes_lines(), scaling=[scaling_line()],
+            losses=loss_lines(),
         ),
         WRITES_PICTURE: writes_picture(),
         PAUSES_PICTURE: pauses_picture(),
