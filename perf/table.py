@@ -8,6 +8,7 @@ A page marks each generated part with the comments BEGIN and END. In a table, a 
 """
 
 import argparse
+import math
 import re
 import sys
 
@@ -28,6 +29,10 @@ STEADY_COLUMNS = {
     "writes per second": max, "CPU per write (µs)": min, "written per byte": min, "longest stop (ms)": min,
     "peak memory (MiB)": min, "restart (s)": min,
 }  # fmt: skip
+# Those that only cored and its baseline have.
+CORED_COLUMNS = {"outside the cores": min, "index (% of budget)": min}
+# The reports that have the same figures for cored, etcd and the baseline.
+COMPARED = ("steady", "cluster", "pauses")
 # The starts of the labels of the main figures in the report on the large store.
 LARGE_STORE_FIGURES = ("Fill", "Uniform", "Bytes written", "1,000 ", "Anonymous memory", "Disk", "Backup", "Start")
 
@@ -45,6 +50,10 @@ class Report:
         release, commit = re.search(r"(?m)^- cored: (?:(.*), )?(commit \w+(?: with changes)?)", self.text).groups()
         processor = self.find(r"(?m)^- \d+ CPUs \((.*?)\) and ").replace("(R)", "").replace(" Processor", "")
         return f"[{release or 'before 0.7.0'}, {commit}, {processor}](../{self.path})"
+
+    def is_cut_off(self, server):
+        """Whether a warm-up of this server was stopped before the steady state."""
+        return bool(re.search(rf"(?m)^- .*\b{server}\b.*: the warm-up was cut off", self.text))
 
     def rows(self, heading):
         """The first table whose first column has this heading. Each row maps the headings to its cells."""
@@ -95,9 +104,8 @@ class Steady(Report):
         # Each row's description, such as "100,000 keys, uniform, 1,024 MiB".
         self.stores = dict(re.findall(r"(?m)^\*\*([\w-]+)\*\*: (.*)$", self.text))
 
-    def figures(self, row, column):
-        """The figures of etcd and cored."""
-        return [value(self.lines.get((row, server), {}).get(column, MISSING)) for server in SERVERS]
+    def figures(self, row, column, servers=SERVERS):
+        return [value(self.lines.get((row, server), {}).get(column, MISSING)) for server in servers]
 
     def keys(self, row):
         return self.stores[row].split(", ")[0]
@@ -190,25 +198,59 @@ def large_store_lines():
     ]
 
 
-def loss_lines():
-    """Every figure of three reports in which etcd is better."""
-    figures = []
+def all_figures(rival):
+    """Yields each figure of the reports in `COMPARED`: its label, the values of `rival` and cored, and which end is better."""
+    servers = (rival, "cored")
     steady = Steady()
     for row, store in steady.stores.items():
-        figures += [(f"Sustained writes, {store}: {column}", steady.figures(row, column), best) for column, best in STEADY_COLUMNS.items()]
+        for column, best in (STEADY_COLUMNS | CORED_COLUMNS).items():
+            yield f"Sustained writes, {store}: {column}", steady.figures(row, column, servers), best
+    cluster = Report("cluster")
     for size in "One member", "Three members":
-        for row in Report("cluster").rows(size):
+        for row in cluster.rows(size):
             best = max if row[size].endswith(": per second") else min
-            figures.append((f"{size}, {row[size]}", [value(row[server]) for server in SERVERS], best))
+            yield f"{size}, {row[size]}", [value(row.get(server, MISSING)) for server in servers], best
+    for row in cluster.rows("puts per second"):
+        for quantile in "p50", "p99", "max":
+            pair = [value(row.get(f"{server}, {quantile} (ms)", MISSING)) for server in servers]
+            yield f"Three members, rising load at {row['puts per second']} puts per second: {quantile} (ms)", pair, min
     for row in Report("pauses").rows("event"):
         for kind in "put", "read":
-            figures.append((f"{row['event']}: slowest {kind} (ms)", [slowest(row[f"{server}: {kind}"]) for server in SERVERS], min))
-    is_loss = lambda pair, best: None not in pair and pair[1] != best(pair)
-    return [
-        table_row("Figure", *SERVERS),
-        "|---|---:|---:|",
-        *(compare(label, pair, best=best) for label, pair, best in figures if is_loss(pair, best)),
-    ]
+            pair = [slowest(row.get(f"{server}: {kind}", MISSING)) for server in servers]
+            yield f"{row['event']}: slowest {kind} (ms)", pair, min
+
+
+def loss_factor(pair, best):
+    """How many times better the rival is than cored. A figure that only the rival has achieved is the largest loss."""
+    theirs, ours = pair
+    if theirs is None:
+        return 0
+    if ours is None:
+        return math.inf
+    if ours == best(pair):
+        return 0
+    return max(pair) / min(pair) if min(pair) > 0 else math.inf
+
+
+def loss_lines(rival):
+    """Every figure in which `rival` is better than cored, the largest loss first."""
+    losses = [(loss_factor(pair, best), compare(label, pair, best=best)) for label, pair, best in all_figures(rival)]
+    losses.sort(key=lambda loss: -loss[0])
+    return [table_row("Figure", rival, "cored"), "|---|---:|---:|", *(line for factor, line in losses if factor > 0)]
+
+
+def regression_lines():
+    baselines = []
+    is_cut_off = False
+    for name in COMPARED:
+        report = Report(name)
+        if release := re.search(r"(?m)^- baseline: cored ([\d.]+)", report.text):
+            baselines.append(f"{release[1]} in [`{name}`](../{report.path})")
+        is_cut_off |= report.is_cut_off("baseline")
+    text = f"The baseline is cored {', '.join(baselines)}." if baselines else "No report has a baseline."
+    if is_cut_off:
+        text += " Some of its warm-ups were cut off, as the reports note, so its figures may be too good."
+    return [text, "", *loss_lines("baseline")]
 
 
 def cluster_lines():
@@ -294,7 +336,8 @@ def scaling_line():
 def pauses_picture():
     report = Report("pauses")
     servers = ("cored", "etcd")
-    rows = report.rows("event")
+    # An event that has failed has no dot. The report says why.
+    rows = [row for row in report.rows("event") if all(row[f"{server}: put"] != MISSING for server in servers)]
     panels = {
         f"Slowest {kind} (ms, log scale)": [[slowest(row[f"{server}: {kind}"]) for server in servers] for row in rows]
         for kind in ("put", "read")
@@ -329,7 +372,7 @@ def files():
         "docs/measurements.md": page(
             "docs/measurements.md", steady=steady_lines(), rates=rate_lines(), large=large_store_lines(),
             cluster=cluster_lines(), pauses=pauses_lines(), kubernetes=kubernetes_lines(), scaling=[scaling_line()],
-            losses=loss_lines(),
+            losses=loss_lines("etcd"), regressions=regression_lines(),
         ),
         WRITES_PICTURE: writes_picture(),
         PAUSES_PICTURE: pauses_picture(),
