@@ -52,12 +52,13 @@ impl<'a> Breakdown<'a> {
 
     /// The waits whose cause is known. `lane` is the one that evaluates a write or a transaction.
     pub(super) fn of(mut self, request: RequestTrace, lane: Option<LaneId>) -> Waits {
+        let since = self.at;
         let taken = self.first(self.own, |sample| sample.taken >= request.number);
         self.charge(Wait::Core, taken);
         let Some(taken) = taken else { return self.waits };
         let mut delayed = self.own.delayed.lock().unwrap_or_else(PoisonError::into_inner);
         let (waits, resumed) =
-            delayed.take(request.number, self.ended).unwrap_or((Waits::default(), self.at));
+            delayed.take(request.number, self.ended).unwrap_or((Waits::default(), since));
         drop(delayed);
         self.waits += waits;
         let gate = lane.and(request.revision).map(Position::from);
@@ -70,7 +71,7 @@ impl<'a> Breakdown<'a> {
                 // Control records are logged in lane 0.
                 let owner = &self.cores[usize::from(lane.map_or(0, |it| it.0)) % self.cores.len()];
                 if gate.is_some() || needs == Needs::Commit {
-                    self.commit(owner, gate);
+                    self.commit(owner, gate, earliest_logging(since, taken, resumed));
                 }
                 self.confirm(true);
             }
@@ -78,13 +79,12 @@ impl<'a> Breakdown<'a> {
         self.waits
     }
 
-    /// On the leader: the time until the watermark reaches the gate.
-    fn commit(&mut self, owner: &CoreMetrics, gate: Option<Position>) {
+    /// On the leader: the time until the watermark reaches the gate. Without a gate, the request's
+    /// record is recognized by its time, which is not before `from`.
+    fn commit(&mut self, owner: &CoreMetrics, gate: Option<Position>, from: Instant) {
         let processed = match gate {
             Some(gate) => self.first(owner, |sample| sample.latest >= gate),
             None => {
-                // The owner's turn can precede the sample of the client's core.
-                let from = self.at.checked_sub(SAMPLE_INTERVAL).unwrap_or(self.at);
                 let progress = timeline(owner);
                 let Some(before) = progress.last(|sample| sample.at < from) else { return };
                 if before.at < from {
@@ -211,6 +211,25 @@ impl<'a> Breakdown<'a> {
     fn state(&self, core: &CoreMetrics, at: Instant) -> Option<ProgressSample> {
         timeline(core).last(|sample| sample.at <= at)
     }
+}
+
+/// The earliest time at which the owner of a request's lane can have logged it. The request began
+/// at `since`, the client's core dequeued it in the turn `taken`, and any delay ended at `resumed`.
+///
+/// The client's core forwards the request in the middle of its turn, and is sampled at the end. If it
+/// loses its CPU in between, perhaps to the owner that it has just woken, the owner logs first:
+///
+/// ```text
+/// 10.0 ms  the client's core dequeues the request, forwards it, and is preempted
+/// 10.2 ms  the owner logs it
+/// 14.0 ms  the client's core finishes its turn, and is sampled as occupied for 4 ms
+/// ```
+fn earliest_logging(since: Instant, taken: ProgressSample, resumed: Instant) -> Instant {
+    let occupied = Duration::from_micros(taken.occupied_us.into());
+    let dequeued = taken.at.checked_sub(occupied).unwrap_or(since);
+    // A sample has the time of the last turn that shares it.
+    let earliest = dequeued.max(resumed).checked_sub(SAMPLE_INTERVAL).unwrap_or(since);
+    earliest.max(since)
 }
 
 fn timeline(core: &CoreMetrics) -> MutexGuard<'_, Progress> {

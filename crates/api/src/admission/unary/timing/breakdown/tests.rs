@@ -122,6 +122,32 @@ fn a_failed_write_is_not_taken_for_the_one_just_before_it() {
 }
 
 #[test]
+fn a_failed_write_is_found_if_its_lane_logs_it_before_the_clients_core_finishes_its_turn() {
+    let mut member = Member::new(true, false);
+    member.log(11);
+    member.turn(0, 15, |it| {
+        it.taken = NUMBER;
+        it.occupied_us = 5000;
+    });
+    assert_eq!(member.failed_put(), "disk 85, core 5");
+}
+
+#[test]
+fn a_failed_write_that_its_lane_logs_late_is_not_taken_for_one_before_its_arrival() {
+    let mut member = Member::new(true, false);
+    member.turn(1, 9, |it| {
+        it.logged = 1;
+        it.durable = 1;
+    });
+    member.turn(0, 12, |it| {
+        it.taken = NUMBER;
+        it.occupied_us = 5000;
+    });
+    member.log(20);
+    assert_eq!(member.failed_put(), "disk 80, core 2");
+}
+
+#[test]
 fn a_single_member_never_waits_for_a_quorum() {
     let mut member = Member::new(true, false);
     member.dequeue(0);
