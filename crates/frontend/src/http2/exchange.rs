@@ -57,9 +57,7 @@ impl Exchange {
 
     /// Takes the data that has arrived, and lets the client send a full window of further data.
     pub(crate) fn take_and_widen(&self) -> Option<Bytes> {
-        let arrived = self.take_arrived();
-        self.wire.with(|connection| connection.widen(self.id));
-        arrived
+        self.wire.with(|connection| connection.take_and_widen(self.id))
     }
 
     /// The part of the request body that has not been taken.

@@ -1,7 +1,7 @@
 //! Incoming HEADERS, DATA and RST_STREAM frames.
 
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
 
@@ -353,13 +353,32 @@ impl<D: Buf> Connection<D> {
         id: u32,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, StreamReset>> {
+        self.poll_body(id, cx, false)
+    }
+
+    /// Takes the buffered data, if there is any, and widens a narrow stream without waiting for its
+    /// reader to ask for more.
+    pub fn take_and_widen(&mut self, id: u32) -> Option<Bytes> {
+        match self.poll_body(id, &Context::from_waker(Waker::noop()), true) {
+            Poll::Ready(Ok(data)) => data,
+            Poll::Ready(Err(_)) | Poll::Pending => None,
+        }
+    }
+
+    /// A narrow stream is widened if its reader has taken data before, or if `must_widen` is set.
+    fn poll_body(
+        &mut self,
+        id: u32,
+        cx: &Context<'_>,
+        must_widen: bool,
+    ) -> Poll<Result<Option<Bytes>, StreamReset>> {
         let Some(stream) = self.streams.get_mut(&id) else {
             return Poll::Ready(Err(StreamReset(Reason::CANCEL)));
         };
         let window = stream.credit.window();
         let is_narrow = window < self.limits.stream_bytes_max;
         let has_taken = stream.credit.used() > stream.body.len();
-        if is_narrow && has_taken && !stream.is_received {
+        if is_narrow && (has_taken || must_widen) && !stream.is_received {
             let more = stream.credit.widen(self.limits.stream_bytes_max);
             frame::put_number(&mut self.out, frame::WINDOW_UPDATE, id, more);
         }
@@ -380,17 +399,6 @@ impl<D: Buf> Connection<D> {
         }
         self.release_body(&data, window);
         Poll::Ready(Ok(Some(data.into_boxed_slice().into())))
-    }
-
-    /// Widens a narrow stream without waiting for its reader to ask for more. The caller has just
-    /// taken the buffered data, which the connection's window has not counted.
-    pub fn widen(&mut self, id: u32) {
-        let Some(stream) = self.streams.get_mut(&id) else { return };
-        assert!(stream.body.is_empty(), "stream {id} is widened with buffered data");
-        if stream.credit.window() < self.limits.stream_bytes_max && !stream.is_received {
-            let more = stream.credit.widen(self.limits.stream_bytes_max);
-            frame::put_number(&mut self.out, frame::WINDOW_UPDATE, id, more);
-        }
     }
 
     /// Discards the stream's buffered and future data.
