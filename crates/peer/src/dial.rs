@@ -67,9 +67,10 @@ pub(super) fn connect(
             let retries =
                 if matches!(own.kind, Kind::Join | Kind::Init) { UNCHECKED_RETRIES } else { 0 };
             for _ in 0..retries {
-                if matches!(greeted, Err(Error::SourceAddress(Check::SourceLookup, _))) {
-                    greeted = greet();
+                if !matches!(greeted, Err(Error::SourceAddress(Check::SourceLookup, _))) {
+                    break;
                 }
+                greeted = greet();
             }
             match greeted {
                 Ok(greeted) => return Ok(greeted),
