@@ -70,7 +70,7 @@ impl Cluster<'_> {
     fn initial_cluster(&self) -> String {
         let mut members = Vec::new();
         for (index, Ports { peer, .. }) in self.ports.iter().enumerate() {
-            members.push(format!("m{}={}", index + 1, self.url(*peer)));
+            members.push(format!("{}={}", member_name(index), self.url(*peer)));
         }
         members.join(",")
     }
@@ -127,7 +127,7 @@ pub fn run(options: &Options) -> io::Result<()> {
 fn check_size(path: &Path, members: u16) -> io::Result<()> {
     // The log counts too, because the user may have deleted a member's data as an experiment.
     let has_run = |number: &u16| {
-        let name = format!("m{number}");
+        let name = member_name(usize::from(number - 1));
         path.join(&name).exists() || log(path, &name).exists()
     };
     match (1..=MEMBERS_MAX).rfind(has_run) {
@@ -148,7 +148,7 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
         path,
         is_persistent: options.data_dir.is_some(),
         ports: choose_ports(options)?,
-        secrets: Secrets::open(path, options.secure, path.join("m1").try_exists()?)?,
+        secrets: Secrets::open(path, options.secure, path.join(member_name(0)).try_exists()?)?,
     };
     let start = |at: usize| start(&cluster, at, &events);
     let mut members = (0..cluster.ports.len()).map(start).collect::<io::Result<Vec<Member>>>()?;
@@ -239,13 +239,18 @@ fn fixed(port: u16) -> io::Result<u16> {
     })
 }
 
+/// The name of a member and of its data directory: `m1` for index 0.
+fn member_name(index: usize) -> String {
+    format!("m{}", index + 1)
+}
+
 fn log(path: &Path, name: &str) -> PathBuf {
     path.join(format!("{name}.log"))
 }
 
 fn start(cluster: &Cluster<'_>, at: usize, events: &Sender<Event>) -> io::Result<Member> {
     let path = cluster.path;
-    let name = format!("m{}", at + 1);
+    let name = member_name(at);
     let client_url = cluster.url(cluster.ports[at].client);
     let peer_url = cluster.url(cluster.ports[at].peer);
     let mut command = Command::new(std::env::current_exe()?);
