@@ -355,7 +355,9 @@ fn undo_deletes_a_key_again_that_was_created_and_deleted_just_before_its_write()
             });
         }
     });
-    let error = ctl::run(&[port], &["revert", "--undo=3", "--yes"]).expect_err("it has changed");
+    let mut undo = ctl::without_timeouts();
+    undo.arg(format!("--endpoints=127.0.0.1:{port}")).args(["revert", "--undo=3", "--yes"]);
+    let error = ctl::output(&mut undo).expect_err("it has changed");
     assert_has(&error, &["deleted again"]);
     assert_eq!(server.get("a"), None);
 }

@@ -282,6 +282,8 @@ fn a_new_standby_forms_although_its_first_member_was_wiped() {
         (0..2).for_each(|at| start_following(&mut cluster, at, &source));
         assert!(cluster.members[1].process.output.wait_for("copied the checkpoint", 0));
         (0..2).for_each(|at| cluster.members[at].process.kill());
+        // Their last lines may still be in the pipes.
+        (0..2).for_each(|at| _ = cluster.members[at].process.end());
         if cluster.log(0).contains("became leader") || cluster.log(1).contains("became leader") {
             // The first member has taken part, and would have to be replaced like any other.
             continue;

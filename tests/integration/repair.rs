@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::common::cluster::Cluster;
 use crate::common::http::b64;
-use crate::common::wait::wait_until;
+use crate::common::wait::{wait_for, wait_until};
 use crate::common::writers::Writers;
 use crate::common::{self, Http, Server, ServerSetup, ctl};
 
@@ -266,12 +266,16 @@ fn a_learner_stays_a_learner_when_replaced_and_is_no_part_of_a_majority() {
 fn recover_names_the_best_survivor_and_asks_before_it_acts() {
     let mut cluster = Cluster::start_many(5, |_| Vec::new());
     let ports = cluster.ports();
-    assert!(ctl::run(&ports, &["recover"]).expect("it runs").contains("nothing to recover"));
+    // With the default election timeout, a busy machine can cause an election at any time.
+    wait_until("there is nothing to recover", || {
+        ctl::run(&ports, &["recover"]).is_ok_and(|it| it.contains("nothing to recover"))
+    });
     cluster.members[0].process.signal(libc::SIGTERM);
     cluster.members[0].process.end();
     cluster.leader(&[1, 2, 3, 4]);
-    let revision =
-        Http::connect(ports[1]).put("only", "at m1").expect("a response").expect("written");
+    let revision = wait_for("a put succeeds", || {
+        Http::connect(ports[1]).put("only", "at m1").expect("a response").ok()
+    });
     cluster.wait_equal_among(&[1, 2, 3, 4]);
     (2..5).for_each(|at| cluster.members[at].process.kill());
     wait_until("there is no leader", || cluster.status(1)["coredHistoryEnd"].is_object());
@@ -334,7 +338,7 @@ fn recover_names_the_best_survivor_and_asks_before_it_acts() {
 
 #[test]
 fn recover_does_not_prefer_an_empty_cluster_that_was_founded_with_the_same_flags() {
-    let mut cluster = Cluster::start_many(3, |_| Vec::new());
+    let mut cluster = Cluster::start();
     let ports = cluster.ports();
     Http::connect(ports[0]).put("only", "at m0").expect("a response").expect("written");
     cluster.wait_equal_among(&[0, 1, 2]);

@@ -60,7 +60,8 @@ fn the_term_rises_when_a_cluster_is_created_again_with_the_same_flags() {
 fn a_restart_of_a_single_member_adds_one_to_the_term() {
     let mut cluster = Cluster::alone();
     let before = number(&cluster.status(0)["raftTerm"]);
-    ctl::run(&cluster.ports(), &["defrag"]).expect("a checkpoint has all entries");
+    // Afterwards, a checkpoint has all entries.
+    assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
     kill_all(&mut cluster);
     start_all(&mut cluster);
     assert_eq!(number(&cluster.status(0)["raftTerm"]), before + 1);
