@@ -30,7 +30,8 @@ use super::priority::enter_background;
 use super::scrub;
 use crate::memory::allocator;
 
-/// An idle thread looks this often for files that were removed from the directory.
+/// An idle thread looks this often for files that were removed from the directory, and verifies the
+/// manifest. A busy one replaces the manifest with each checkpoint.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// It looks this often whether the readers of obsolete files have closed them.
@@ -181,6 +182,8 @@ fn next_job(jobs: &Receiver<Job>, checkpoints: &mut Checkpoints) -> Option<Job> 
         // checkpoint, which a full disk may prevent.
         if has_retired_files {
             checkpoints.tidy_up();
+        } else {
+            checkpoints.scrub_manifest();
         }
     }
 }

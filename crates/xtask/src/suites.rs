@@ -178,10 +178,10 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "bit-flips",
-        about: "each of the two million bits of a checkpoint's block is flipped",
+        about: "each bit of a checkpoint's block, of its deltas and of its manifest is flipped",
         mode: Mode::Background,
         needs: &[],
-        steps: &["tests --lib every_bit_flip_in_a_large -- --ignored"],
+        steps: &["tests --lib every_bit_flip_in_ -- --ignored"],
     },
     Suite {
         name: "upgrade",

@@ -29,7 +29,7 @@ use cored_store::probe::{probe, probe_if};
 use cored_store::redo::DecodeError;
 use cored_wal::disk::is_full;
 
-use super::file_system::{Access, File, FileSystem};
+use super::file_system::{Access, Advice, File, FileSystem};
 use super::identity::{self, Identity};
 use crate::Error;
 use crate::sizing;
@@ -44,7 +44,7 @@ mod writer;
 use latest::LatestCheckpoint;
 use names::{MANIFEST, NEW, file_id, list, named};
 pub(crate) use names::{manifest_file, published};
-use parts::DirectFile;
+use parts::{DirectFile, is_corruption};
 pub use parts::{FilePart, FilePartStream};
 pub(crate) use writer::CheckpointWriter;
 pub use writer::{Throttle, ThrottleOverride};
@@ -267,6 +267,29 @@ impl Checkpoints {
         for file in checkpoint.files().keys().filter(|file| !names.contains(&file.to_string())) {
             tracing::warn!(path = %self.file(*file).display(), "a checkpoint file is missing");
             checkpoint.report_faulty(*file);
+        }
+    }
+
+    /// Requests a checkpoint if the manifest on the disk is corrupt or missing. Only startup reads
+    /// that file, and could then not repair it.
+    pub fn scrub_manifest(&self) {
+        if let Some(found) = &self.latest
+            && self.is_manifest_corrupt(&found.manifest)
+        {
+            let path = self.name(found.manifest.number, MANIFEST);
+            tracing::warn!(path = %path.display(), "the manifest is corrupt or missing");
+            found.checkpoint.request_repair();
+        }
+    }
+
+    fn is_manifest_corrupt(&self, manifest: &Manifest) -> bool {
+        let path = self.name(manifest.number, MANIFEST);
+        if let Ok(file) = self.fs.open(&path, Access::Read) {
+            file.advise(Advice::ReadFromDisk);
+        }
+        match self.fs.read(&path) {
+            Ok(bytes) => bytes != manifest.encode(),
+            Err(error) => error.kind() == io::ErrorKind::NotFound || is_corruption(&error),
         }
     }
 

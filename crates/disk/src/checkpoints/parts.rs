@@ -216,7 +216,7 @@ impl CheckpointFile for DirectFile {
 
 /// Returns whether a read error indicates corruption. Other errors, such as a lack of memory, say
 /// nothing about the data.
-fn is_corruption(error: &io::Error) -> bool {
+pub(super) fn is_corruption(error: &io::Error) -> bool {
     // With direct I/O a bad sector yields `ENODATA`. File systems use various codes for checksum
     // mismatches.
     let of_disk =

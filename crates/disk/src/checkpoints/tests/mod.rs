@@ -15,6 +15,7 @@ use super::*;
 use crate::file_system::OsFileSystem;
 use crate::files::FILE_MODE;
 
+mod corruption;
 mod segments;
 mod steps;
 
