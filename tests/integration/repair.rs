@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-use crate::common::cluster::Cluster;
+use crate::common::cluster::{Cluster, Member};
 use crate::common::http::b64;
 use crate::common::wait::{wait_for, wait_until};
 use crate::common::writers::Writers;
@@ -188,6 +188,52 @@ fn a_member_that_has_lost_a_file_repairs_itself_while_it_is_needed_for_a_quorum(
             cluster.call(2, "/v3/kv/range", &json!({ "key": b64("late") })).1["count"] == "1"
         });
     }
+}
+
+#[test]
+fn a_member_with_a_corrupt_delta_fails_verification_and_copies_the_deltas_of_a_peer() {
+    let mut cluster = Cluster::start();
+    write_accounts(&cluster, 0);
+    for number in 0..2 {
+        let mut http = Http::connect(cluster.ports()[0]);
+        http.put(&account(number), "closed").expect("a response").expect("written");
+        cluster.wait_equal();
+        // A backup starts an ordinary checkpoint, whereas a defragmentation writes no delta.
+        for Member { place, .. } in &cluster.members {
+            let mut save = ctl::command(&[place.client], &["snapshot", "save", "--native"]);
+            ctl::output(save.arg(place.directory.path().join("backup"))).expect("a backup");
+        }
+    }
+    let data = cluster.members[1].place.data();
+    let inspect = |command| {
+        let mut cored = Command::new(common::binary());
+        let (status, text) = common::Process::spawn(cored.arg(command).arg(&data)).end();
+        (status.code(), text)
+    };
+    let assert_intact_with_deltas = || {
+        assert_eq!(inspect("verify").0, Some(0));
+        let (_, text) = inspect("dump");
+        // The kill can leave an older manifest, which is printed first.
+        let deltas = text.lines().rfind(|line| line.ends_with(" deltas"));
+        assert!(deltas.is_some_and(|line| !line.ends_with(" in 1 deltas")), "{text}");
+    };
+    cluster.members[1].process.kill();
+    assert_intact_with_deltas();
+
+    let delta = checkpoint_file(&cluster.members[1].place, "blocks");
+    let mut bytes = std::fs::read(&delta).expect("readable");
+    bytes[10] ^= 1;
+    std::fs::write(&delta, bytes).expect("written");
+    let (code, text) = inspect("verify");
+    let finding = format!("{}: wrong checksum", delta.file_name().expect("a name").display());
+    assert!(code == Some(19) && text.contains(&finding), "{text}");
+
+    cluster.restart(1);
+    assert!(cluster.members[1].process.output.wait_for("found a corrupt checkpoint", 0));
+    cluster.wait_ready(1);
+    cluster.wait_equal();
+    cluster.members[1].process.kill();
+    assert_intact_with_deltas();
 }
 
 #[test]
