@@ -292,6 +292,9 @@ class Member:
 
     def ctl(self, *arguments):
         """Runs `coredctl` on the host. Returns whether it has succeeded."""
+        return self.spawn_ctl(*arguments).wait() == 0
+
+    def spawn_ctl(self, *arguments):
         timeouts = [f"--{kind}-timeout={TIMEOUT_S}s" for kind in ("dial", "command")]
         command = [self.guest.binaries / "coredctl", f"--endpoints={url(self.port)}", *timeouts, *arguments]
-        return harness.Process(command, self.guest.directory / "coredctl.log").wait() == 0
+        return harness.Process(command, self.guest.directory / "coredctl.log")

@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+import re
 
 from disk import FLUSH, READ, WRITE
 from guest import Member, PowerLost, Process
@@ -10,6 +11,8 @@ from ledger import EVERYTHING, DataLoss, Ledger
 
 CUTS_PER_ROUND = 3
 EXIT_DISK = 20
+# The least number of deltas in a checkpoint that a scenario extends, replaces or copies.
+DELTAS_MIN = 2
 
 
 class Cuts:
@@ -64,8 +67,58 @@ def remove(member):
     member.guest.run(f"rm -rf {member.data_dir}; sync")
 
 
-def create_checkpoint(member):
+def defragment(member):
+    """Writes a checkpoint without deltas."""
     member.guest.wait("a checkpoint", lambda: member.try_call("maintenance/defragment") is not None)
+
+
+def create_checkpoint(member, ledger):
+    """A backup starts an ordinary checkpoint, if there were writes since the last. Returns its number of deltas."""
+    backup = member.spawn_ctl("snapshot", "save", "--native", member.guest.directory / "backup")
+    try:
+        member.guest.wait("a backup", lambda: backup.poll() is not None)
+    finally:
+        backup.kill_and_wait()
+    assert backup.returncode == 0
+    # The log can arrive later than the backup.
+    pattern = re.compile(r"created a checkpoint.*?\brevision\W+(\d+).*\bdeltas\W+(\d+)")
+
+    def logged():
+        checkpoints = filter(None, map(pattern.search, member.process.lines))
+        return [int(it[2]) for it in checkpoints if int(it[1]) >= ledger.revision()]
+
+    return member.guest.wait("the log", logged)[-1]
+
+
+def stored_deltas(member):
+    """The number of deltas in the latest manifest of a stopped member."""
+    dump = member.guest.run(f"cored dump {member.data_dir} --from {1 << 60}")
+    latest = re.findall(r"^checkpoint (\d+): revision", dump, re.MULTILINE)[-1]
+    found = re.search(rf"^checkpoint {latest}: changed by \d+ rows in (\d+) deltas", dump, re.MULTILINE)
+    return int(found[1]) if found else 0
+
+
+def enlarge_index(member):
+    """The ledger's keys alone are so few that a checkpoint would rewrite their block instead of adding a delta."""
+    for batch in range(4):
+        puts = [{"request_put": {"key": b64(f"m/{batch}/{number}"), "value": b64("v" * 100)}} for number in range(128)]
+        member.call("kv/txn", success=puts)
+
+
+def add_deltas(member, ledger):
+    """Writes checkpoints until the latest has several deltas."""
+
+    def has_deltas():
+        ledger.write(member.port, 10)
+        return create_checkpoint(member, ledger) >= DELTAS_MIN
+
+    member.guest.wait("several deltas", has_deltas)
+
+
+def wait_for_cleanup(member):
+    """Waits until the files that the latest checkpoint has replaced are durably removed."""
+    member.guest.wait("the cleanup", lambda: member.guest.run(f"ls {member.data_dir}/member/checkpoint").count("manifest") == 1)
+    member.guest.run("sync")
 
 
 def wait_for_revision(member, revision):
@@ -142,22 +195,76 @@ def cut_in_start(guest, rounds):
     return cuts
 
 
-def cut_in_checkpoint(guest, rounds):
-    ledger, cuts = Ledger(), Cuts(guest, rounds)
+def cut_in_delta(guest, rounds):
+    """A checkpoint adds a delta to several others."""
+    ledger, cuts, found = Ledger(), Cuts(guest, rounds), []
     member = Member(guest).start()
+    enlarge_index(member)
+    add_deltas(member, ledger)
     for cut in cuts:
+        ledger.write(member.port, 10)
+        member.try_call("kv/compaction", revision=ledger.revision())
+        with cut:
+            create_checkpoint(member, ledger)
+            wait_for_cleanup(member)
+        found.append(stored_deltas(member))
+        ledger.check(member.start().port)
+    # After many rounds, the deltas reach the size of the blocks, and start over.
+    assert found[0] > DELTAS_MIN, found
+    return f"{cuts}; deltas {found}"
+
+
+def cut_in_checkpoint(guest, rounds):
+    """A checkpoint rewrites the blocks, cleans the segments, and removes several deltas."""
+    ledger, cuts, found = Ledger(), Cuts(guest, rounds), []
+    member = Member(guest).start()
+    enlarge_index(member)
+    for cut in cuts:
+        add_deltas(member, ledger)
         ledger.write(member.port)
         member.try_call("kv/compaction", revision=ledger.revision())
         with cut:
-            create_checkpoint(member)
+            defragment(member)
+            wait_for_cleanup(member)
+        found.append(stored_deltas(member))
         ledger.check(member.start().port)
-    return cuts
+    assert found[0] == 0, found
+    return f"{cuts}; deltas {found}"
+
+
+def cut_in_downgrade(guest, rounds):
+    """A member that has reported the previous release as its storage version must have no deltas."""
+    ledger, cuts, found = Ledger(), Cuts(guest, rounds), []
+    member = Member(guest).start()
+
+    def status():
+        return member.try_call("maintenance/status") or {}
+
+    enlarge_index(member)
+    for cut in cuts:
+        add_deltas(member, ledger)
+        release = status()["coredClusterVersion"]
+        major, minor = release.split(".")
+        previous = f"{major}.{int(minor) - 1}"
+        is_reported = False
+        with cut:
+            member.call("maintenance/downgrade", action="ENABLE", version=previous)
+            is_reported = guest.wait("the older formats", lambda: status().get("coredStorageVersion") == previous)
+            wait_for_cleanup(member)
+        found.append(stored_deltas(member))
+        assert found[-1] == 0 or not is_reported, found
+        ledger.check(member.start().port)
+        if status()["downgradeInfo"].get("enabled"):
+            guest.wait("the older formats", lambda: status().get("coredStorageVersion") == previous)
+            member.call("maintenance/downgrade", action="CANCEL")
+        guest.wait("the upgrade", lambda: status().get("coredClusterVersion") == release)
+    return f"{cuts}; deltas {found}"
 
 
 def cut_in_copy(guest, rounds):
-    """A follower copies the leader's checkpoint: first because it is new, and then because it has missed too much."""
-    ledger, joins, catch_ups = Ledger(), Cuts(guest, rounds), Cuts(guest, rounds)
-    leader = Member(guest, 0, "/tmp").start(checkpoint_wal_bytes=100_000)
+    """A follower copies the leader's checkpoint with its deltas: first because it is new, and then because it has missed too much."""
+    ledger, joins, catch_ups, found = Ledger(), Cuts(guest, rounds), Cuts(guest, rounds), []
+    leader = Member(guest, 0, "/tmp").start()
     follower = Member(guest, 1, initial_cluster_state="existing")
     follower.flags["initial_cluster"] = ",".join(f"{it.name}={it.peer_url}" for it in (leader, follower))
 
@@ -173,8 +280,11 @@ def cut_in_copy(guest, rounds):
         wait_for_revision(follower, ledger.revision())
         ledger.check(follower.port, serializable=True)
         follower.stop()
+        found.append(stored_deltas(follower))
+        assert found[-1] >= DELTAS_MIN, found
 
-    ledger.write(leader.port)
+    enlarge_index(leader)
+    add_deltas(leader, ledger)
     for cut in joins:
         # A request that times out may still take effect.
         guest.wait("no learner", lambda: all(leader.try_call("cluster/member/remove", ID=it) for it in learners()))
@@ -182,13 +292,12 @@ def cut_in_copy(guest, rounds):
         guest.wait("a learner", lambda: leader.try_call("cluster/member/add", peerURLs=[follower.peer_url], isLearner=True) or learners())
         interrupt(cut)
     for cut in catch_ups:
-        ledger.write(leader.port)
+        add_deltas(leader, ledger)
         # A leader keeps recent entries in memory.
-        create_checkpoint(leader)
         leader.stop()
         leader.start()
         interrupt(cut)
-    return f"{joins}; {catch_ups}"
+    return f"{joins}; {catch_ups}; deltas {found}"
 
 
 def cut_in_restore(guest, rounds):

@@ -28,7 +28,9 @@ from harness import print_log_tails
 # Recent kernels lack the memory controller of cgroup v1.
 MACHINES = {
     Machine("oldoldstable", 1, "xfs"): [kernels.basics, power.cut_in_start, power.cut_in_conversion, power.cut_of_the_machine],
-    Machine("oldstable", 1, "ext4"): [kernels.basics, power.cut_in_first_start, power.cut_in_restore, power.disk_errors],
+    Machine("oldstable", 1, "ext4"): [
+        kernels.basics, power.cut_in_first_start, power.cut_in_restore, power.cut_in_delta, power.cut_in_downgrade, power.disk_errors,
+    ],
     Machine("stable", 2, "xfs"): [kernels.basics, kernels.memory_plan, power.cut_in_checkpoint, power.cut_in_copy],
     Machine("unstable", 2, "ext4", cpus=2): [
         kernels.basics, kernels.locked_memory, power.cut_under_load, power.ignored_flushes,
