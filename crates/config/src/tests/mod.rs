@@ -99,6 +99,11 @@ fn every_go_flag_syntax_is_accepted() {
 }
 
 #[test]
+fn a_withdrawn_flag_names_its_replacement() {
+    assert!(usage(&["--follow-reads=local"]).contains("use `coredctl archive` instead"));
+}
+
+#[test]
 fn usage_errors_match_go() {
     assert_eq!(usage(&["--nope"]), "flag provided but not defined: -nope");
     assert_eq!(usage(&["-nope=3"]), "flag provided but not defined: -nope");
