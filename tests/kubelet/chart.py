@@ -9,6 +9,7 @@ import http.client
 import json
 import os
 import pathlib
+import re
 import socket
 import ssl
 import subprocess
@@ -236,12 +237,21 @@ def releases():
         count = len(STORE.names(prefix))
         wait(f"uploads to {prefix}", lambda: len(STORE.names(prefix)) > count + 1)
 
+    def has_delta(name, pod):
+        """Takes a backup, which starts with a checkpoint. 0.7 cannot read a checkpoint that has a delta."""
+        connection = RELEASE.connect(pod["status"]["podIP"])
+        connection.request("POST", "/v3/maintenance/snapshot", "{}")
+        connection.getresponse().read()
+        deltas = re.findall(r"created a checkpoint.*deltas\W+(\d+)", kubectl("logs", name))
+        return deltas and deltas[-1] != "0"
+
     check("0.7", "0.7")
     check_archiver("upgraded")
     began = time.monotonic()
     upgrade(f"image.tag=test,backup.url=s3://{BUCKET}/upgraded", "--wait")
     check("0.8", "0.8")
     check_archiver("upgraded")
+    wait("all checkpoints have deltas", lambda: all(has_delta(*it) for it in pods().items()))
     kubectl("exec", "kv-0", "--", "coredctl", "downgrade", "enable", "0.7")
     check("0.8", "0.7")
     upgrade(f"image.tag=previous,backup.url=s3://{BUCKET}/downgraded", "--wait", chart=previous_chart)

@@ -36,6 +36,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 
+use cored_engine::checkpoint_format::Manifest;
 use cored_proto::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -271,6 +272,16 @@ impl ServerSetup {
     /// The directory that holds all of the member's state.
     pub fn member(&self) -> PathBuf {
         self.data().join("member")
+    }
+
+    /// The number of deltas in the latest checkpoint. `None` if there is no checkpoint, or if a
+    /// running member has just replaced it.
+    pub fn deltas(&self) -> Option<usize> {
+        let entries = std::fs::read_dir(self.member().join("checkpoint")).expect("a directory");
+        let paths = entries.map(|entry| entry.expect("an entry").path());
+        let latest = paths.filter(|path| path.extension() == Some("manifest".as_ref())).max()?;
+        let manifest = Manifest::decode(&std::fs::read(latest).ok()?).ok()?;
+        Some(manifest.contents.deltas.len())
     }
 
     pub fn command(&self) -> Command {

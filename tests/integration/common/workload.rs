@@ -27,7 +27,7 @@ use super::{Http, Process, TIMEOUT};
 
 pub const PUT: &str = "/etcdserverpb.KV/Put";
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
-const TXN: &str = "/etcdserverpb.KV/Txn";
+pub const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// The number of clients, and of keys that they contend for.
 const CLIENTS: usize = 6;

@@ -1,17 +1,25 @@
 //! Clusters with members of release 0.7.0: a rolling upgrade under load, a downgrade, and
 //! checkpoints that are copied between the releases. The suite `upgrade` builds that release from
 //! its commit, and passes it as `CORED_PREVIOUS`.
+//!
+//! For the rolling upgrade, `CORED_UPGRADE_KEYS` sets the size of the store, and `CORED_UPGRADE_MIB`
+//! limits each member's memory with a cgroup.
+
+mod updates;
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::common::certificates::Authority;
+use crate::common::cgroup::Cgroup;
 use crate::common::cluster::{AUTO_MEMBERSHIP, Cluster};
-use crate::common::wait::wait_until;
+use crate::common::wait::{Stopwatch, wait_until};
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
-use crate::common::{Http, READY, TIMEOUT, binary, ctl};
+use crate::common::{Http, READY, TIMEOUT, binary, count, ctl};
 use crate::old_data;
 use serde_json::{Value, json};
+use updates::Updates;
 
 fn previous_release() -> PathBuf {
     std::env::var_os("CORED_PREVIOUS").expect("see the first lines of this test").into()
@@ -64,15 +72,20 @@ fn wait_for_version(cluster: &Cluster, wanted: &str) {
 
 /// Restarts a member with `binary`, and checks that it can write.
 fn replace(cluster: &mut Cluster, at: usize, binary: PathBuf) {
-    replace_with_flags(cluster, at, binary, &[]);
+    stop(cluster, at);
+    restart(cluster, at, binary, |_| ());
 }
 
-fn replace_with_flags(cluster: &mut Cluster, at: usize, binary: PathBuf, flags: &[&str]) {
+fn stop(cluster: &mut Cluster, at: usize) {
     cluster.members[at].process.signal(libc::SIGTERM);
     let (status, output) = cluster.members[at].process.end();
     assert!(status.success(), "{output}");
+}
+
+/// The second half of [`replace`], with a modified command.
+fn restart(cluster: &mut Cluster, at: usize, binary: PathBuf, change: impl FnOnce(&mut Command)) {
     cluster.members[at].place.binary = binary;
-    cluster.restart_with(at, |command| _ = command.env("CORED_MIN_SHARDS", "2").args(flags));
+    cluster.restart_with(at, |command| change(command.env("CORED_MIN_SHARDS", "2")));
     cluster.wait_ready(at);
     grant(cluster, at);
 }
@@ -96,15 +109,35 @@ fn rotate_leadership(cluster: &Cluster, writers: &Writers) {
     }
 }
 
-/// Takes backups while clients write, until the member's checkpoint has a delta, which 0.7 cannot read.
-fn write_delta(cluster: &Cluster, at: usize, directory: &Path) {
-    let file = directory.join("backup").display().to_string();
-    wait_until("the checkpoint has a delta", || {
-        ctl::run(&[cluster.ports()[at]], &["snapshot", "save", &file]).expect("a backup");
-        let log = cluster.log(at);
-        let latest = log.lines().rfind(|line| line.contains("created a checkpoint"));
-        latest.is_some_and(|line| !line.contains("deltas=0") && !line.contains("\"deltas\":0"))
+/// Has the members build checkpoints while clients write, until the checkpoints of all three have
+/// deltas, which 0.7 cannot read.
+fn write_deltas(cluster: &Cluster) {
+    wait_until("all checkpoints have deltas", || {
+        let has_deltas = |at: &usize| cluster.members[*at].place.deltas().is_some_and(|it| it > 0);
+        let Some(at) = (0..3).find(|at| !has_deltas(at)) else { return true };
+        // A backup starts with a checkpoint. The rest of it is not needed.
+        let backup =
+            Http::connect(cluster.ports()[at]).stream("/v3/maintenance/snapshot", &json!({}));
+        backup.and_then(|mut lines| lines.next()).expect("a backup");
+        false
     });
+}
+
+/// Prints the member's latest checkpoint, with the size of its index and the time of its build.
+fn print_checkpoint(cluster: &Cluster, at: usize) {
+    let log = cluster.log(at);
+    let latest = log.lines().rfind(|line| line.contains("created a checkpoint"));
+    println!("m{at}: {}", latest.unwrap_or_default());
+}
+
+/// A cgroup for each member, or none without `CORED_UPGRADE_MIB`.
+fn memory_limits() -> Vec<Cgroup> {
+    let bytes = (count("CORED_UPGRADE_MIB", 0) as u64) << 20;
+    if bytes == 0 {
+        return Vec::new();
+    }
+    let group = |at| Cgroup::with_memory(&format!("upgrade-{at}"), bytes).expect("it needs root");
+    (0..3).map(group).collect()
 }
 
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
@@ -115,6 +148,14 @@ fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
 #[ignore = "it needs another build"]
 fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     let (old, next) = (previous_release(), binary());
+    let groups = memory_limits();
+    let restart = |cluster: &mut Cluster, at: usize, binary: &Path| {
+        restart(cluster, at, binary.to_owned(), |command| {
+            if let Some(group) = groups.get(at) {
+                group.add(command);
+            }
+        });
+    };
     let directory = crate::common::directory();
     let authority = Authority::new(directory.path(), "authority");
     let mut cluster = Cluster::start_three(&old, "https", |at| {
@@ -127,17 +168,24 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
         ]
     });
     wait_for_version(&cluster, "0.7");
+    // A member enters its cgroup when it starts.
+    for at in 0..groups.len() {
+        stop(&mut cluster, at);
+        restart(&mut cluster, at, &old);
+    }
+    // The `Updates` change the whole index. The `Workload` clients verify what they read and must
+    // see no errors. The `Writers` measure the longest gap between writes.
+    let updates = Updates::start(cluster.ports(), count("CORED_UPGRADE_KEYS", 3000));
     write_large_values(&cluster, 0);
     (0..3).for_each(|at| grant(&cluster, at));
-    // The `Workload` clients verify what they read and must see no errors. The `Writers` measure
-    // the longest gap between writes.
     let work = Workload::start(cluster.ports(), TIMEOUT);
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);
     writers.measure();
     for at in 0..3 {
         assert_eq!(versions(&cluster, at), ["0.7", "0.7"]);
-        replace(&mut cluster, at, next.clone());
+        stop(&mut cluster, at);
+        restart(&mut cluster, at, &next);
         rotate_leadership(&cluster, &writers);
     }
     wait_for_version(&cluster, "0.8");
@@ -145,25 +193,35 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     writers.wait_for(200);
 
     // The older release rejects the directory without modifying it.
-    cluster.members[2].process.signal(libc::SIGTERM);
-    assert!(cluster.members[2].process.end().0.success());
+    write_deltas(&cluster);
+    stop(&mut cluster, 2);
+    let untouched = directory.path().join("untouched");
+    let data = cluster.members[2].place.data();
+    let copy = Command::new("cp").arg("-r").arg(&data).arg(&untouched).status();
+    assert!(copy.expect("there is cp").success());
     cluster.members[2].place.binary = old.clone();
     cluster.restart(2);
     let (status, output) = cluster.members[2].process.end();
     assert_eq!(status.code(), Some(16), "{output}");
     assert!(!output.contains(READY) && output.contains("etcdctl downgrade enable"), "{output}");
-    cluster.members[2].place.binary = next;
-    cluster.restart(2);
-    cluster.wait_ready(2);
+    let diff = Command::new("diff").arg("-r").arg(&data).arg(&untouched).status();
+    assert!(diff.expect("there is diff").success());
+    restart(&mut cluster, 2, &next);
 
-    (0..3).for_each(|at| write_delta(&cluster, at, directory.path()));
+    write_deltas(&cluster);
+    (0..3).for_each(|at| print_checkpoint(&cluster, at));
+    let stopwatch = Stopwatch::start();
     let (status, response) = downgrade(&cluster, "ENABLE");
     assert_eq!((status, &response["version"]), (200, &json!("0.7")), "{response}");
     let (_, response) = downgrade(&cluster, "VALIDATE");
     assert_eq!(response["message"], "etcdserver: cluster has a downgrade job in progress");
     wait_for_version(&cluster, "0.7");
+    println!("{:?} until all members had the older formats", stopwatch.read());
+    (0..3).for_each(|at| print_checkpoint(&cluster, at));
     for at in 0..3 {
-        replace(&mut cluster, at, old.clone());
+        stop(&mut cluster, at);
+        assert_eq!(cluster.members[at].place.deltas(), Some(0));
+        restart(&mut cluster, at, &old);
         rotate_leadership(&cluster, &writers);
     }
     wait_until("the downgrade has finished", || {
@@ -174,8 +232,10 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     println!("{longest:?} without a put");
     assert_eq!(cluster.election_timeouts(), 0, "a stopping leader transfers leadership");
     assert_eq!(work.failures(), []);
+    let acknowledged = updates.stop();
     writers.end(&cluster, &[0, 1, 2]);
     work.end(&cluster);
+    cluster.ports().into_iter().for_each(|port| acknowledged.check(port));
 }
 
 /// Starts a standby of `binary`, whose source runs the previous release. Returns both.
@@ -268,8 +328,12 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
     for (senders, receiver) in [(previous_release(), binary()), (binary(), previous_release())] {
         // One member keeps the cluster version at 0.7.
         let mut cluster = start(&previous_release());
-        let flags = ["--checkpoint-wal-bytes=1048576"];
-        (0..2).for_each(|at| replace_with_flags(&mut cluster, at, senders.clone(), &flags));
+        for at in 0..2 {
+            stop(&mut cluster, at);
+            restart(&mut cluster, at, senders.clone(), |command| {
+                command.arg("--checkpoint-wal-bytes=1048576");
+            });
+        }
         write_large_values(&cluster, 1);
         cluster.members[2].process.kill();
         cluster.leader(&[0, 1]);
