@@ -71,6 +71,10 @@ pub struct Outcome {
 
 /// Runs one seed and checks everything that clients observed. Fails with the first violation.
 pub fn run(seed: u64, plan: Plan) -> Result<Outcome, Violation> {
+    if plan.costs {
+        world::check_costs(seed);
+        return Ok(Outcome::default());
+    }
     World::new(seed, plan).run()
 }
 

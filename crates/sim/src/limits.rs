@@ -151,7 +151,6 @@ impl Sizes {
     }
 
     /// Like the server with one core, but with small files for a small threshold of new versions.
-    #[cfg(test)]
     pub(super) fn scaled_down(memory_bytes: u64) -> Sizes {
         Sizes {
             memory_bytes,
@@ -160,6 +159,10 @@ impl Sizes {
             value_segment_bytes: 256 << 10,
             ..Sizes::like_server(1, Limits::SERVER)
         }
+    }
+
+    pub(super) fn with_threshold(self, memory_bytes: u64) -> Sizes {
+        Sizes { memory_bytes, ..self }
     }
 
     /// Includes a new, empty cache.

@@ -18,6 +18,7 @@ usage: sim --counts [CORES…]   print the work per core under fixed loads (1, 2
   --nonsense     three members, one of which sends malformed messages; checks only assertions
   --follow       the cluster starts as a standby and takes over from its source
   --load         clients write as fast as they can; checks only the memory and log limits
+  --costs        each seed runs the next of the fixed loads that check what checkpoints cost
   --seed N       run seed N
   --seeds N      run N seeds (1000, or 1 with --seed), starting at 0 or at --seed
   --seconds N    run for N CPU-seconds, summed over all threads, starting at a fresh seed or --seed
@@ -76,6 +77,7 @@ fn read(mut arguments: impl Iterator<Item = String>) -> Option<(Batch, Plan)> {
     let mut overrides = Vec::new();
     let mut malformed = false;
     let mut load = false;
+    let mut costs = false;
     let mut follows = false;
     let mut batch = Batch::new(0..0);
     while let Some(flag) = arguments.next() {
@@ -85,6 +87,7 @@ fn read(mut arguments: impl Iterator<Item = String>) -> Option<(Batch, Plan)> {
             "--nonsense" => malformed = true,
             "--follow" => follows = true,
             "--load" => load = true,
+            "--costs" => costs = true,
             "--seed" => seed = Some(number()?),
             "--seeds" => seeds = Some(number()?),
             "--seconds" => seconds = Some(number()?),
@@ -120,7 +123,7 @@ fn read(mut arguments: impl Iterator<Item = String>) -> Option<(Batch, Plan)> {
     };
     let steps = steps.unwrap_or(plan.steps);
     let overrides = &*overrides.leak();
-    Some((batch, Plan { until_ms, trace, steps, follows, overrides, ..plan }))
+    Some((batch, Plan { until_ms, trace, steps, follows, costs, overrides, ..plan }))
 }
 
 /// The time in microseconds. A seed takes longer than that, so no earlier batch has reached it.

@@ -31,6 +31,9 @@ pub struct Plan {
     pub malformed: bool,
     /// Whether clients write at full speed. Only the memory and log limits are then checked.
     pub load: bool,
+    /// Whether the seed only selects one of the fixed loads that check the costs of checkpoints. The
+    /// other fields are then ignored.
+    pub costs: bool,
     /// Replacements for values that the seed draws, by name. A trace starts with all names.
     pub overrides: &'static [(&'static str, u64)],
     /// Receives each line of the human-readable trace.
@@ -79,6 +82,7 @@ impl Default for Plan {
             disk_faults: true,
             malformed: false,
             load: false,
+            costs: false,
             overrides: &[],
             trace: None,
         }

@@ -96,7 +96,6 @@ impl MemoryFileSystem {
     }
 
     /// The size of all writes so far.
-    #[cfg(test)]
     pub(super) fn written_bytes(&self) -> u64 {
         self.state().written_bytes
     }

@@ -59,7 +59,10 @@ impl World {
             member.senders.offer(peer, is_copying).map(|peer| Job::Copy(purpose, peer))
         };
         let job = match work {
-            BackgroundWork::Build(build) => {
+            BackgroundWork::Build(mut build) => {
+                // The load is too light for the engine to ask for more threads. Without a pool, the
+                // build divides its work as it would for them, and runs the tasks in turn.
+                build.threads = build.threads.max(self.settings.build_threads);
                 trace.line(who, format_args!("begins a checkpoint at revision {}", build.at));
                 Some(Job::Build(build))
             }
@@ -98,8 +101,12 @@ impl World {
             if let Some(how) = crash {
                 return self.crash(at, how);
             }
-            if !self.is_corrupt {
-                self.members[at].assert_files_exist();
+            if self.is_corrupt {
+                continue;
+            }
+            self.members[at].assert_files_exist();
+            if matches!(outcome, JobOutcome::Built) && self.is_checked() {
+                self.members[at].check_built_checkpoint(self.has_lacked_job_space);
             }
         }
     }
@@ -111,7 +118,10 @@ impl World {
         let call = self.random.below(CALLS_MAX);
         match self.random.below(6) {
             0 if disk_faults => fs.plan(call, Fault::Error),
-            1 if disk_faults => fs.plan(call, Fault::Full),
+            1 if disk_faults => {
+                self.has_lacked_job_space = true;
+                fs.plan(call, Fault::Full);
+            }
             2 if crashes => fs.plan(call, Fault::Crash(Crash::Kill)),
             3 if crashes => fs.plan(call, Fault::Crash(Crash::Power)),
             4.. if crashes => fs.plan_power_loss_at_sync(self.random.below(SYNCS_MAX)),
@@ -129,6 +139,7 @@ impl World {
         let has_fault = is_step && self.plan.disk_faults && self.random.one_in(10);
         if has_fault {
             let fault = if self.random.coin() { Fault::Error } else { Fault::Full };
+            self.has_lacked_job_space |= fault == Fault::Full;
             member.directory.fs.plan(self.random.below(STEP_CALLS_MAX), fault);
         }
         has_fault

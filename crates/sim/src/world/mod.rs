@@ -35,6 +35,7 @@ use super::{Outcome, Plan, Random};
 mod alarms;
 mod at_rest;
 mod background;
+mod checkpoints;
 mod clients;
 mod conditions;
 mod connections;
@@ -70,6 +71,7 @@ use finish::EarlyStop;
 use invariants::Invariants;
 use releases::Operator;
 use retention::RetentionChecker;
+pub use scaling::costs::check_costs;
 pub use scaling::count_work;
 use scheduler::Scheduler;
 use settings::Settings;
@@ -128,6 +130,8 @@ pub struct World {
     has_failed_read: bool,
     /// Whether a disk or a memory has been full, which permits `NoSpace` errors.
     was_full: bool,
+    /// Whether a background job may have found its disk full.
+    has_lacked_job_space: bool,
     /// Whether a member has lacked memory. It then revokes pins, and lends nothing to forwarded requests.
     has_lacked_memory: bool,
     /// Number of writes rejected for lack of space.
@@ -206,6 +210,7 @@ impl World {
             is_corrupt: false,
             has_failed_read: false,
             was_full: false,
+            has_lacked_job_space: false,
             has_lacked_memory: false,
             rejected: 0,
             interrupted: 0,

@@ -61,6 +61,8 @@ pub(super) struct Settings {
     pub(super) step_down_period: u64,
     /// How often a member's background work, such as a checkpoint build, advances.
     pub(super) background_period: u64,
+    /// A build divides its work for at least this many threads.
+    pub(super) build_threads: usize,
     /// One in this many of its jobs has a fault.
     pub(super) job_fault_period: u64,
     /// One in this many reads of values fails.
@@ -146,6 +148,7 @@ impl Settings {
             alarm_period: draws.period("alarm_period", percent_without, 20, 200),
             step_down_period: draws.period("step_down_period", percent_without, 20, 200),
             background_period: draws.period("background_period", 0, 5, 1000),
+            build_threads: draws.one_of("build_threads", &[1, 1, 2, 5]) as usize,
             job_fault_period: draws.period("job_fault_period", 40, 2, 16),
             failed_read_period: draws.period("failed_read_period", 80, 4, 100),
             has_serializable_reads: draws.flag("serializable_reads", 50),

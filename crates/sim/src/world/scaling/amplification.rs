@@ -56,8 +56,7 @@ fn measure(keys: u64, threshold_bytes: u64) -> (f64, u64) {
     (per_byte, (visited_entries() - visited_before) / puts)
 }
 
-#[test]
-fn background_work_per_written_byte_is_bounded_in_small_and_full_stores() {
+pub(super) fn background_work_per_written_byte_is_bounded_in_small_and_full_stores() {
     // A row of the index takes about 70 bytes.
     let memory = MemoryPlan::new(1 << 30, 1).for_engine(false);
     let full_keys = |threshold_bytes| {

@@ -7,7 +7,7 @@ use cored_store::limits::Limits;
 use crate::Plan;
 use crate::counts::{Cost, Counts};
 use crate::limits::Sizes;
-use crate::member::{Core, Phase};
+use crate::member::{Core, Member, Phase};
 use crate::network::Packet;
 use crate::world::{CoreIndex, World};
 
@@ -73,6 +73,24 @@ impl Bench {
         self.world.members[place.0].cores[place.1].request(RequestId::of_member(id), request);
     }
 
+    /// Sends a request to a member, and waits until it has succeeded.
+    pub(super) fn complete(&mut self, member: usize, request: Request) {
+        self.request((member, 0), request);
+        self.settle();
+        for _ in 0..100 {
+            if self.world.pending.is_empty() {
+                return assert_eq!(self.world.statistics.errors, 0, "a request fails");
+            }
+            self.await_tick();
+        }
+        panic!("{}", self.world.stuck("a request gets no response"));
+    }
+
+    /// The number of checkpoints that a member has completed.
+    pub(super) fn checkpoints(&self, member: usize) -> u64 {
+        self.world.members[member].checkpoints.latest().map_or(0, |latest| latest.manifest.number)
+    }
+
     /// Runs `work` right after a tick, and until the cluster is idle. Returns the cost for the
     /// leader and, if there is one, for the follower after it.
     pub(super) fn measure(
@@ -120,6 +138,10 @@ impl Bench {
         self.settle();
     }
 
+    pub(super) fn wait(&mut self, ms: u64) {
+        (0..ms / TICK_MS).for_each(|_| self.await_tick());
+    }
+
     /// Runs rounds until nothing has work.
     pub(super) fn settle(&mut self) {
         let is_settled = (0..100_000).any(|_| !self.round());
@@ -132,6 +154,7 @@ impl Bench {
         self.rounds += 1;
         world.now_ms = self.rounds / ROUNDS_PER_MS;
         if self.rounds.is_multiple_of(TICK_MS * ROUNDS_PER_MS) {
+            (0..world.members.len()).for_each(|member| world.run_threads(member));
             world.tick_all(0);
         }
         for member in 0..world.members.len() {
@@ -155,7 +178,11 @@ impl Bench {
                         world.members[member].disks[core].finish_all();
                     }
                 }
-                runnable.extend(world.core_has_work(place).then_some(place));
+                let Member { clock, cores, .. } = &world.members[member];
+                let is_due = clock.now_ms(world.now_ms) >= cores[core].engine.turn_due_ms();
+                if is_due || world.core_has_work(place) {
+                    runnable.push(place);
+                }
             }
         }
         for &(member, core) in &runnable {

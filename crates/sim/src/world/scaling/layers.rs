@@ -32,12 +32,7 @@ fn layers(bench: &Bench, member: usize) -> usize {
     bench.world.members[member].order.lanes().sealed_layers_max()
 }
 
-fn checkpoints(bench: &Bench, member: usize) -> u64 {
-    bench.world.members[member].checkpoints.latest().map_or(0, |latest| latest.manifest.number)
-}
-
-#[test]
-fn a_reader_starts_no_checkpoint_and_the_balancer_waits_for_the_next_one() {
+pub(super) fn a_reader_starts_no_checkpoint_and_the_balancer_waits_for_the_next_one() {
     let mut bench = start(3, 2);
     let leader = bench.leader();
     (0..20).for_each(|part| read_part(&mut bench, part));
@@ -45,7 +40,7 @@ fn a_reader_starts_no_checkpoint_and_the_balancer_waits_for_the_next_one() {
     (20..23).for_each(|part| read_part(&mut bench, part));
     assert!(moved > 4 && moves(&bench, leader) == moved, "{moved} moves");
     for member in 0..3 {
-        assert_eq!(checkpoints(&bench, member), 0);
+        assert_eq!(bench.checkpoints(member), 0);
         assert!(layers(&bench, member) <= LAYERS_MAX);
     }
     bench.request((leader, 0), Request::Checkpoint);
@@ -53,8 +48,7 @@ fn a_reader_starts_no_checkpoint_and_the_balancer_waits_for_the_next_one() {
     assert!(moves(&bench, leader) > moved);
 }
 
-#[test]
-fn a_follower_whose_checkpoints_are_rare_keeps_its_layers_bounded() {
+pub(super) fn a_follower_whose_checkpoints_are_rare_keeps_its_layers_bounded() {
     const ROUNDS: u64 = 40;
     let mut bench = start(3, 2);
     let leader = bench.leader();
@@ -64,11 +58,10 @@ fn a_follower_whose_checkpoints_are_rare_keeps_its_layers_bounded() {
         assert!(layers(&bench, follower) <= 2 * LAYERS_MAX);
         bench.request((leader, 0), Request::Checkpoint);
     }
-    assert!((1..=ROUNDS / 8).contains(&checkpoints(&bench, follower)));
+    assert!((1..=ROUNDS / 8).contains(&bench.checkpoints(follower)));
 }
 
-#[test]
-fn the_keys_spread_over_many_cores_without_a_checkpoint_even_while_they_are_written() {
+pub(super) fn the_keys_spread_over_many_cores_without_a_checkpoint_even_while_they_are_written() {
     for writes_per_tick in [0, 100] {
         let mut bench = start(1, 32);
         for _ in 0..5000 / TICK_MS {
@@ -77,7 +70,7 @@ fn the_keys_spread_over_many_cores_without_a_checkpoint_even_while_they_are_writ
             bench.await_tick();
         }
         assert_eq!(bench.world.members[0].cores[0].engine.stats().shards, 32);
-        assert_eq!(checkpoints(&bench, 0), 0);
+        assert_eq!(bench.checkpoints(0), 0);
         assert!(layers(&bench, 0) <= LAYERS_MAX);
     }
 }

@@ -4,13 +4,15 @@
 //! with work takes one turn, and messages between members arrive. Cores thus run in parallel and
 //! equally fast, as on a machine with enough CPUs. Only the balancer moves ranges.
 
-#[cfg(test)]
 mod amplification;
 mod bench;
-#[cfg(test)]
+pub(super) mod costs;
+mod files;
 mod layers;
+mod pacing;
 #[cfg(test)]
 mod pauses;
+mod retention;
 #[cfg(test)]
 mod stalls;
 #[cfg(test)]
@@ -73,9 +75,12 @@ fn key(number: u64) -> Bytes {
 }
 
 fn put(number: u64) -> Request {
-    let key = key(number);
-    let value = vec![7; PUT_BYTES - key.len()].into();
-    Request::Put(pb::PutRequest { key, value, ..Default::default() })
+    put_of(number, PUT_BYTES - key(number).len())
+}
+
+fn put_of(number: u64, value_bytes: usize) -> Request {
+    let value = vec![7; value_bytes].into();
+    Request::Put(pb::PutRequest { key: key(number), value, ..Default::default() })
 }
 
 fn get(number: u64) -> Request {

@@ -413,6 +413,8 @@ impl World {
             self.send_to_member(member, 0, Request::HashKv { revision: 0 });
             self.run_until_idle()?;
             if self.members[member].scrub() && !self.digests.is_empty() {
+                // The scrub could have missed the corruption, but startup reads the whole index.
+                self.members[member].read_checkpoints();
                 self.is_corrupt = false;
                 return Ok(());
             }
