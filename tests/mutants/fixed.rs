@@ -33,13 +33,36 @@ pub const BUGS: &[(&str, &str)] = &[
 ];
 
 /// Run with a single member.
-pub const SINGLE: &[Mutant] = &[Mutant {
-    name: "a manifest is published before the name of its block file is durable",
-    rule: "R15",
-    file: "crates/disk/src/checkpoints/mod.rs",
-    replace: "self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;",
-    with: "",
-}];
+pub const SINGLE: &[Mutant] = &[
+    Mutant {
+        name: "a manifest is published before the name of its block file is durable",
+        rule: "R15",
+        file: "crates/disk/src/checkpoints/mod.rs",
+        replace: "self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;",
+        with: "",
+    },
+    Mutant {
+        name: "a revocation is denied because of an uncommitted key",
+        rule: "R1",
+        file: "crates/engine/src/engine/control/revocation.rs",
+        replace: "core.reply_after_writes(origin, Err(error));",
+        with: "core.reply_state(origin, Err(error));",
+    },
+    Mutant {
+        name: "a renewal is denied because of an uncommitted key",
+        rule: "R1",
+        file: "crates/engine/src/engine/coordinator/mod.rs",
+        replace: "core.reply_after_writes(origin, Err(request.search",
+        with: "core.reply_state(origin, Err(request.search",
+    },
+    Mutant {
+        name: "a write is admitted by an incomplete count of its prefix",
+        rule: "limits",
+        file: "crates/store/src/txn/growth.rs",
+        replace: "&& !tenant.meters[kind].is_known() {",
+        with: "&& false {",
+    },
+];
 
 /// Run with three members.
 pub const CLUSTER: &[Mutant] = &[
@@ -106,6 +129,41 @@ pub const CLUSTER: &[Mutant] = &[
         replace: "(list.incarnation != 0 || theirs.incarnation == 0)",
         with: "false",
     },
+    Mutant {
+        name: "a removed member exits at the first notice",
+        rule: "R14",
+        file: "crates/engine/src/engine/members/removal.rs",
+        replace: "if has_successor || 2 *",
+        with: "if true || 2 *",
+    },
+    Mutant {
+        name: "the term of a checkpoint is not logged",
+        rule: "R16",
+        file: "crates/engine/src/lane/log.rs",
+        replace: "self.has_unlogged_term |= term > self.term();",
+        with: "",
+    },
+    Mutant {
+        name: "a member exits before its last rejections have arrived",
+        rule: "promise",
+        file: "crates/engine/src/engine/forwarding/stop_notices.rs",
+        replace: "if notice.is_repeated {",
+        with: "if true {",
+    },
+    Mutant {
+        name: "the entries for a new member are retained only from the next tick",
+        rule: "R16",
+        file: "crates/engine/src/engine/core/lane.rs",
+        replace: "self.replicated_index = self.group.last_index();",
+        with: "self.replicated_index = u64::MAX;",
+    },
+    Mutant {
+        name: "throttled writes stay queued during a leadership transfer",
+        rule: "promise",
+        file: "crates/engine/src/engine/requests/backpressure.rs",
+        replace: "core.is_stopping() || core.replies.intake != Intake::Open;",
+        with: "core.is_stopping();",
+    },
 ];
 
 /// Run with a member that sends malformed messages.
@@ -127,4 +185,13 @@ pub const LOAD: &[Mutant] = &[Mutant {
     file: "crates/engine/src/engine/checkpoint/controller.rs",
     replace: "let frozen = policy.frozen();",
     with: "let frozen = Growth::default();",
+}];
+
+/// Run with three members under that load.
+pub const LOAD_OF_CLUSTER: &[Mutant] = &[Mutant {
+    name: "a follower accepts large entries while it replays its logs",
+    rule: "load",
+    file: "crates/engine/src/engine/requests/backpressure.rs",
+    replace: "if !core.is_restored() {",
+    with: "if false {",
 }];

@@ -24,6 +24,7 @@ use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::{env, fs, thread};
 
+mod checkpoints;
 mod cluster;
 mod fixed;
 mod generated;
@@ -66,6 +67,7 @@ const SIMULATIONS: &[Simulation] = &[
             streams::MUTANTS,
             promises::SINGLE,
             stale::SINGLE,
+            checkpoints::SINGLE,
         ],
     },
     Simulation {
@@ -89,9 +91,21 @@ const SIMULATIONS: &[Simulation] = &[
         flags: &["--members", "3", "--follow"],
         mutants: &[cluster::FOLLOWING, promises::FOLLOWING],
     },
+    Simulation {
+        flags: &["--members", "3", "--set", "checkpoint_period=100"],
+        mutants: &[checkpoints::CLUSTER],
+    },
+    Simulation {
+        flags: &["--members", "3", "--set", "checkpoint_period=100", "--set", "releases=1"],
+        mutants: &[checkpoints::RELEASES],
+    },
+    Simulation { flags: &["--costs"], mutants: &[checkpoints::COSTS] },
     Simulation { flags: &["--nonsense"], mutants: &[fixed::MALFORMED] },
-    Simulation { flags: &["--load"], mutants: &[load::MUTANTS, fixed::LOAD] },
-    Simulation { flags: &["--load", "--members", "3"], mutants: &[load::OF_CLUSTER] },
+    Simulation { flags: &["--load"], mutants: &[load::MUTANTS, fixed::LOAD, checkpoints::LOAD] },
+    Simulation {
+        flags: &["--load", "--members", "3"],
+        mutants: &[load::OF_CLUSTER, fixed::LOAD_OF_CLUSTER],
+    },
 ];
 
 /// A mutant's change of the sources.

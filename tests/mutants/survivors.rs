@@ -80,6 +80,107 @@ pub const SURVIVORS: &[(&str, &str)] = &[
         "The state is too rare: a client with a deferred request must have read only a part of its \
          backlog when it sends the next one. The order of the responses would show it.",
     ),
+    (
+        "the results of threads are used in the order of their completion",
+        "The simulation has one thread, which runs the tasks of a build in their order. \
+         `results_are_in_the_order_of_their_tasks_whichever_finishes_first` tests it.",
+    ),
+    (
+        "a build uses one thread",
+        "The simulation chooses the threads of a build itself, because its load is too light for \
+         the engine to ask for more. `a_build_gets_the_threads_that_the_member_has_chosen` tests it.",
+    ),
+    (
+        "a full disk takes a first delta",
+        "A simulated disk fails a call as full, but always reports ample free space to a build. \
+         `a_disk_without_room_for_the_blocks_takes_another_delta` tests it.",
+    ),
+    (
+        "blocks that do not fit are written instead of a delta",
+        "As for the first delta on a full disk, and with the same test.",
+    ),
+    (
+        "a build starts over if only its manifest finds no room",
+        "Starting over is correct, and fails only on a disk that stays full, which a simulated one \
+         does not. `a_delta_is_merged_in_steps_and_stays_a_delta_if_the_disk_is_full_at_any_later_point` \
+         tests it.",
+    ),
+    (
+        "a disk that may be full starts no checkpoint",
+        "The simulation tells the engine whether a disk is full, without measuring its files. \
+         `a_disk_that_may_be_full_starts_a_checkpoint_and_delays_writes_but_rejects_none` tests it.",
+    ),
+    (
+        "a build drops a report of corruption that arrives during it",
+        "The scrub is a second guard: it reports the file again in its next pass. Both stay, \
+         because that can take ten minutes. \
+         `corruption_that_is_found_during_a_build_is_repaired_by_the_next` tests it.",
+    ),
+    (
+        "a partial checkpoint is copied",
+        "The state is rare: a simulated build takes its steps in quick succession, and a request \
+         for a copy must arrive between two of them. \
+         `a_build_in_steps_frees_the_old_blocks_and_survives_a_failure_at_any_point` tests it.",
+    ),
+    (
+        "a revocation is denied because of an uncommitted key",
+        "The state is rare, and was found once by fresh seeds: the write that attaches a forbidden key \
+         must be lost after the denial. \
+         `a_revocation_is_denied_only_once_the_forbidden_key_is_committed` tests it.",
+    ),
+    (
+        "a renewal is denied because of an uncommitted key",
+        "As for a revocation. `a_renewal_is_denied_only_once_the_forbidden_key_is_committed` tests it.",
+    ),
+    (
+        "a write is admitted by an incomplete count of its prefix",
+        "A simulated store is so small that its keys are counted in one turn. \
+         `writes_that_grow_a_prefix_wait_until_its_keys_are_counted` tests it.",
+    ),
+    (
+        "a removed member exits at the first notice",
+        "The state is rare: the only voter that knows of the removal must fail while the others \
+         still need the removed one's vote. \
+         `a_removed_member_exits_only_once_every_quorum_knows_of_its_removal` tests it.",
+    ),
+    (
+        "the term of a checkpoint is not logged",
+        "The state is rare, and was found once by fresh seeds: a checkpoint from the middle of an \
+         election must be replaced by a copy with a lower term. \
+         `a_member_that_has_copied_a_checkpoint_rejects_a_leader_that_lacks_its_entries` tests it.",
+    ),
+    (
+        "a member exits before its last rejections have arrived",
+        "The state is rare, and was found once by fresh seeds: a forwarded request must arrive in the \
+         last turn of a shutdown. \
+         `a_member_may_exit_once_every_core_of_every_peer_has_acknowledged_twice` tests it.",
+    ),
+    (
+        "the entries for a new member are retained only from the next tick",
+        "The new member then copies a checkpoint once more, which is slow but correct. \
+         `entries_are_retained_for_a_new_member_from_the_moment_it_is_added` tests it.",
+    ),
+    (
+        "throttled writes stay queued during a leadership transfer",
+        "The runs that transfer the leadership have too little load to throttle writes. \
+         `throttled_writes_complete_before_a_leadership_transfer` tests it.",
+    ),
+    (
+        "growth is measured only on ticks",
+        "The simulated clients write too little between two ticks to exceed a budget. \
+         `clients_get_an_even_rate_that_keeps_the_builds_busy_on_any_number_of_cores` tests it.",
+    ),
+    (
+        "a follower accepts large entries while it replays its logs",
+        "The state is rare, and was found once by fresh seeds: a follower at its limit must restart \
+         several times under load. `a_follower_accepts_no_more_than_it_can_start_with` tests it.",
+    ),
+    (
+        "a checkpoint in the newer format is sent to the older release",
+        "The state is rare: a member must run the older release and need a copy, while its peer has \
+         not yet rewritten its checkpoint for the downgrade. \
+         `a_member_of_the_older_release_waits_for_a_checkpoint_in_its_format` tests it.",
+    ),
 ];
 
 pub fn explanation(name: &str) -> Option<&'static str> {

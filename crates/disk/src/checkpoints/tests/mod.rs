@@ -208,12 +208,14 @@ pub(super) fn write(
 }
 
 /// Like [`write`], but in the previous release's format, which has no deltas.
-fn rewrite(
+pub(super) fn rewrite(
     checkpoints: &mut Checkpoints,
     keys: impl IntoIterator<Item = usize>,
     value: u8,
 ) -> Result<StoredCheckpoint, BuildError> {
-    let build = CheckpointBuild { term: None, ..changes(checkpoints, keys, value, true) };
+    let newer = changes(checkpoints, keys, value, true);
+    // Without a record of the cluster version, it is the oldest one.
+    let build = CheckpointBuild { term: None, control: Default::default(), ..newer };
     finish(checkpoints, build)
 }
 

@@ -8,7 +8,7 @@ use cored_store::types::{LaneId, Position};
 
 use super::*;
 use crate::checkpoints::tests::{
-    SEGMENT_1, SEGMENT_FILE_BYTES, TestDirectory, latest, scrub, value, write,
+    SEGMENT_1, SEGMENT_FILE_BYTES, TestDirectory, latest, rewrite, scrub, value, write,
 };
 
 const JOIN: Purpose = Purpose::Join { must_lead: false };
@@ -133,6 +133,17 @@ fn an_upload_does_not_keep_an_outdated_index_in_memory() {
     drop(own);
     assert_eq!(outdated.strong_count(), 0);
     while upload.step(0).expect("its files are open") != UploadStep::Done {}
+}
+
+#[test]
+fn a_member_of_the_older_release_waits_for_a_checkpoint_in_its_format() {
+    let (_disk, mut own) = TestDirectory::with(10);
+    let request = Request::new(JOIN, Position::START);
+    let mut upload = sender_of(&own).upload(request, Release::OLDEST, 0);
+    assert!(matches!(upload.step(0), Ok(UploadStep::Wait { .. })));
+    rewrite(&mut own, [0], 2).expect("a checkpoint");
+    let Ok(UploadStep::Send(head)) = upload.step(0) else { panic!("it still waits") };
+    assert_eq!(head[0], CHECKPOINT_FOLLOWS);
 }
 
 #[test]

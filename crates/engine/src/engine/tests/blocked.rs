@@ -110,17 +110,28 @@ fn a_denial_waits_until_the_forbidden_key_is_committed() {
     assert!(node.replies[&id].is_err());
 }
 
-#[test]
-fn a_revocation_is_denied_only_once_the_forbidden_key_is_committed() {
+fn assert_denied_only_after_the_commit(request: Request) {
     let mut node = Node::new(1, 1);
     node.grant_with_keys(7, 5, &[]);
     node.send(0, Request::Put(pb::PutRequest { key: "a".into(), lease: 7, ..Default::default() }));
-    let id = node.send(0, Request::LeaseRevoke { id: LeaseId(7), forbidden: below("b") });
+    let id = node.send(0, request);
     // The keys are listed in these turns, in which nothing becomes durable.
     (0..20).for_each(|_| node.turn(0, Vec::new()));
     assert!(!node.replies.contains_key(&id));
     node.settle();
     assert!(node.replies[&id].is_err());
+}
+
+#[test]
+fn a_revocation_is_denied_only_once_the_forbidden_key_is_committed() {
+    let forbidden = below("b");
+    assert_denied_only_after_the_commit(Request::LeaseRevoke { id: LeaseId(7), forbidden });
+}
+
+#[test]
+fn a_renewal_is_denied_only_once_the_forbidden_key_is_committed() {
+    let ids = vec![LeaseId(7)];
+    assert_denied_only_after_the_commit(Request::CheckedKeepAlive { ids, forbidden: below("b") });
 }
 
 #[test]

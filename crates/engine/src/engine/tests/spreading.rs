@@ -56,6 +56,15 @@ fn connections_spread_first_and_keys_only_when_the_engine_is_saturated() {
 }
 
 #[test]
+fn a_build_gets_the_threads_that_the_member_has_chosen() {
+    let mut node = member(3.0);
+    let [_, _, threads] = run(&mut node, 0.95, 0.2, &[0.0; 12]);
+    node.send(0, Request::Checkpoint);
+    node.settle();
+    assert_eq!((threads, node.build.expect("a checkpoint begins").threads), (3, 3));
+}
+
+#[test]
 fn the_cpu_of_the_background_threads_is_not_free_even_between_checkpoints() {
     let checkpoints = [1.0, 1.0, 0.0, 0.0, 0.0].repeat(4);
     let mut node = member(1.8);

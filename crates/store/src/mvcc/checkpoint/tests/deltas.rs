@@ -237,6 +237,20 @@ impl ThreadPool for ScopedThreads {
 }
 
 #[test]
+fn results_are_in_the_order_of_their_tasks_whichever_finishes_first() {
+    let workers = crate::mvcc::Workers { pool: Some(Arc::new(ScopedThreads)), threads: 2 };
+    // The first task waits until the other thread has finished the second, and begun the third.
+    let both = std::sync::Barrier::new(2);
+    let each = |task: &usize| {
+        if *task != 1 {
+            both.wait();
+        }
+        *task
+    };
+    assert_eq!(workers.map(&[0, 1, 2], each), [0, 1, 2]);
+}
+
+#[test]
 fn threads_build_the_same_checkpoints_as_one_thread_with_their_tasks() {
     let build = |pool: Option<Arc<dyn ThreadPool>>| {
         let mut member = Member::new();
