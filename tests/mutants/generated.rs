@@ -1,30 +1,27 @@
 //! Mutants that nobody has chosen, as `cargo-mutants` makes them: each negates a condition, drops a
-//! statement or shifts a bound. A random sample shows which checks the simulation lacks. Some do not
-//! change behaviour, so a survivor does not fail the test.
+//! statement or shifts a bound. A random sample shows which checks the simulation and the unit
+//! tests lack. Some do not change behaviour, so a survivor does not fail the test.
 //!
 //! They are found line by line, which relies on the layout of rustfmt.
 
+use std::collections::BTreeSet;
+use std::env;
+use std::io::{BufRead, BufReader};
 use std::ops::Range;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use cored_random::Random;
 
-use super::{Failure, Files, Patch, Search, build, enclosing_body, in_parallel, read_directory};
-use super::{simulate, tree};
+use super::{Build, Failure, Files, Patch, Search, TestBinary, build_copy, enclosing_body};
+use super::{in_parallel, read_directory, simulate, tree};
 
-/// The prefixes of the mutated files.
-const SOURCES: &[&str] = &["crates/engine/src/", "crates/store/src/"];
+/// The mutated crates. Each depends on those before it, so its tests also run under their mutants.
+const CRATES: &[&str] = &["crates/store", "crates/engine", "crates/disk"];
 
-/// Those among them that only the server, its tools or its logs use.
-const UNSIMULATED: &[&str] = &[
-    "crates/engine/src/checkpoint_format/snapshot.rs",
-    "crates/engine/src/lane/text.rs",
-    "crates/engine/src/memory/plan.rs",
-    "crates/store/src/pool.rs",
-    "crates/store/src/probe.rs",
-    "crates/store/src/redo/text.rs",
-];
+/// Cargo's flags for the simulation and the tests of [`CRATES`].
+const TARGETS: &[&str] =
+    &["-pcored-sim", "-pcored-store", "-pcored-engine", "-pcored-disk", "--tests"];
 
 /// The flags of each simulation that a mutant must survive, with its percentage of the budget.
 const SIMULATIONS: &[(&[&str], u64)] = &[
@@ -39,6 +36,13 @@ const SIMULATIONS: &[(&[&str], u64)] = &[
 const OVERRUN_S: u64 = 30;
 const MEMORY_KIB: u64 = 4 << 20;
 
+/// The CPU-seconds after which a binary of unit tests is killed, several times what it needs.
+const TESTS_CPU_S: u64 = 90;
+
+/// A process that is blocked uses no CPU time. It is killed once this many times its limit on CPU
+/// time has elapsed, which leaves room for a busy machine.
+const ELAPSED_PER_CPU_S: u64 = 10;
+
 const SHIFTS: &[(&str, &str)] = &[
     (" < ", " <= "),
     (" <= ", " < "),
@@ -48,49 +52,108 @@ const SHIFTS: &[(&str, &str)] = &[
     (" - 1", " - 0"),
 ];
 
-/// Statements that only observe or check. Their mutants say nothing about the simulation.
+/// Statements that only observe or check. Their mutants say nothing about the tests.
 const UNMUTATED: &[&str] =
     &["assert", "debug_assert", "probe", "unreachable!", "panic!", "release.check("];
 
 /// Statements without which a function may not compile.
 const KEPT: &[&str] = &["let ", "use ", "const ", "return", "break", "continue", "drop("];
 
-/// Runs `count` random mutants, and prints the share found and the survivors.
+/// What has found a mutant.
+struct Outcome<'a> {
+    name: &'a str,
+    simulation: Option<String>,
+    unit_test: Option<String>,
+}
+
+/// Runs `count` random mutants, and prints what has found each, the totals and the survivors.
 pub fn measure_sample(count: usize, search: &Search) {
-    let mut all = all_patches();
+    let mut all = all_patches(env::var("CORED_MUTANT_SINCE").ok().as_deref());
     let total = all.len();
     let mut random = Random::new(search.first_seed);
     let sample: Vec<Patch> =
         (0..count.min(total)).map(|_| all.swap_remove(random.index(all.len()))).collect();
-    let binary = build(&search.profile, &sample);
-    let results = in_parallel(&sample, |Patch { name, .. }| {
-        let found = SIMULATIONS.iter().find_map(|(flags, percent)| {
-            let budget_s = (search.budget_s * percent).div_ceil(100);
-            find(&binary, name, flags, search.first_seed, budget_s)
-        });
-        match &found {
-            Some(how) => println!("found     {name}: {how:.150}"),
-            None => println!("NOT FOUND {name}"),
-        }
-        found.is_none().then_some(name)
-    });
-    let mut survivors: Vec<&String> = results.into_iter().flatten().collect();
-    survivors.sort();
-    let found = sample.len() - survivors.len();
-    let percent = 100 * found / sample.len().max(1);
-    println!("\nfound {found} of {} ({percent} %), drawn from {total}. Survivors:", sample.len());
+    println!("seed {} draws {} of {total} mutants:", search.first_seed, sample.len());
+    sample.iter().for_each(|patch| println!("  {}", patch.name));
+    let build = build_copy(&search.profile, &sample, TARGETS);
+    for binary in &build.tests {
+        assert_eq!(failing_test(binary, ""), None, "a test fails without a mutant");
+    }
+    let outcomes = in_parallel(&sample, |patch| run(&build, patch, search));
+    let by_simulation = outcomes.iter().filter(|it| it.simulation.is_some()).count();
+    let by_unit_tests = outcomes.iter().filter(|it| it.unit_test.is_some()).count();
+    let survivors = outcomes.iter().filter(|it| it.simulation.is_none() && it.unit_test.is_none());
+    let survivors: BTreeSet<&str> = survivors.map(|it| it.name).collect();
+    println!(
+        "\nof {}, the simulation found {by_simulation}, unit tests {by_unit_tests}, and either {}. \
+         Survivors:",
+        sample.len(),
+        sample.len() - survivors.len(),
+    );
     survivors.iter().for_each(|name| println!("  {name}"));
+}
+
+/// Runs the simulations and the unit tests under one mutant, each until its first failure.
+fn run<'a>(build: &Build, patch: &'a Patch, search: &Search) -> Outcome<'a> {
+    let Patch { name, file, .. } = patch;
+    let simulation = SIMULATIONS.iter().find_map(|(flags, percent)| {
+        let budget_s = (search.budget_s * percent).div_ceil(100);
+        find(&build.simulation, name, flags, search.first_seed, budget_s)
+    });
+    let unit_test = CRATES
+        .iter()
+        .skip_while(|package| !file.starts_with(**package))
+        .flat_map(|package| build.tests.iter().filter(move |it| it.package.ends_with(package)))
+        .find_map(|binary| failing_test(binary, name));
+    println!(
+        "{name}\n    simulation: {:.150}\n    unit tests: {:.150}",
+        simulation.as_deref().unwrap_or("NOT FOUND"),
+        unit_test.as_deref().unwrap_or("NOT FOUND"),
+    );
+    Outcome { name, simulation, unit_test }
+}
+
+/// A command that runs `binary` under the mutant `name`, with limits on its time and memory.
+fn limited(binary: &Path, name: &str, cpu_s: u64) -> Command {
+    let elapsed_s = ELAPSED_PER_CPU_S * cpu_s;
+    let script = format!(
+        "ulimit -c 0; ulimit -t {cpu_s}; ulimit -d {MEMORY_KIB}; \
+         exec timeout --signal KILL {elapsed_s} \"$@\""
+    );
+    let mut command = Command::new("sh");
+    command.args(["-c", &script, "sh"]).arg(binary).env("CORED_MUTANT", name);
+    command.stdin(Stdio::null());
+    command
+}
+
+/// Returns the first test in `binary` that fails under the mutant `name`, if one does.
+fn failing_test(binary: &TestBinary, name: &str) -> Option<String> {
+    let mut command = limited(&binary.path, name, TESTS_CPU_S);
+    command.args(["--test-threads", "1"]).current_dir(&binary.package);
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+    let mut child = child.expect("the tests start");
+    // A test's name is printed before it runs, so the last line also names one that is killed.
+    let mut last = String::new();
+    for line in BufReader::new(child.stdout.take().expect("it is piped")).lines() {
+        last = line.expect("a line of text");
+        if last.ends_with("FAILED") {
+            // This closes the pipe, and the binary exits when it prints the next name.
+            break;
+        }
+    }
+    let status = child.wait().expect("the tests exit");
+    match status.code() {
+        Some(0) => None,
+        Some(_) => Some(last),
+        None => Some(format!("{last} is killed by {status}")),
+    }
 }
 
 /// Returns how the simulation with these flags fails under the mutant `name`, if it does.
 fn find(binary: &Path, name: &str, flags: &[&str], seed: u64, budget_s: u64) -> Option<String> {
-    let cpu_s = budget_s + OVERRUN_S;
-    let script = format!(
-        "ulimit -c 0; ulimit -t {cpu_s}; ulimit -d {MEMORY_KIB}; \
-         exec \"$@\" --seed {seed} --seconds {budget_s} --threads 1 --failures 1"
-    );
-    let mut command = Command::new("sh");
-    command.args(["-c", &script, "sh"]).arg(binary).args(flags).env("CORED_MUTANT", name);
+    let mut command = limited(binary, name, budget_s + OVERRUN_S);
+    command.args(flags).args(["--seed", &seed.to_string(), "--seconds", &budget_s.to_string()]);
+    command.args(["--threads", "1", "--failures", "1"]);
     let output = command.output().expect("the simulation starts");
     if output.status.success() {
         return None;
@@ -105,22 +168,68 @@ fn find(binary: &Path, name: &str, flags: &[&str], seed: u64, budget_s: u64) -> 
     Some(format!("{alone:?}: {violation}"))
 }
 
-fn all_patches() -> Vec<Patch> {
+/// The mutants of [`CRATES`], or only those in lines that have changed `since` a commit.
+fn all_patches(since: Option<&str>) -> Vec<Patch> {
+    let changed = since.map(|commit| changed_lines(&diff_since(commit)));
     let mut files = Files::new();
-    read_directory(tree(), Path::new("crates"), &mut files);
+    for package in CRATES {
+        read_directory(tree(), &Path::new(package).join("src"), &mut files);
+    }
     let mut patches = Vec::new();
     for (path, bytes) in &files {
-        let file = path.to_string_lossy();
-        let is_simulated = starts_with_any(&file, SOURCES) && !starts_with_any(&file, UNSIMULATED);
-        if is_simulated && !file.contains("/tests") {
-            patches.extend(patches_of(&file, &String::from_utf8_lossy(bytes)));
+        let file = path.to_string_lossy().into_owned();
+        if !file.ends_with(".rs") || file.contains("/tests") {
+            continue;
         }
+        let is_wanted =
+            |line| changed.as_ref().is_none_or(|changed| changed.contains(&(file.clone(), line)));
+        patches.extend(patches_of(&file, &String::from_utf8_lossy(bytes), is_wanted));
     }
     patches
 }
 
-fn patches_of(file: &str, text: &str) -> Vec<Patch> {
-    let code = text.split_once("#[cfg(test)]\nmod tests {").map_or(text, |(code, _)| code);
+/// The diff of [`CRATES`] between `commit` and the working tree, without context.
+fn diff_since(commit: &str) -> String {
+    let output = Command::new("git")
+        .args(["diff", "--unified=0", "--find-renames", "--no-prefix", "--no-color"])
+        .args(["--no-ext-diff", commit, "--"])
+        .args(CRATES)
+        .current_dir(tree())
+        .output()
+        .expect("git runs");
+    assert!(output.status.success(), "git diff: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// The file and the number of each line that `diff` adds. A line whose text the diff also removes
+/// somewhere has only been moved or indented, and is left out.
+fn changed_lines(diff: &str) -> BTreeSet<(String, usize)> {
+    let removed: BTreeSet<&str> =
+        diff.lines().filter_map(|line| line.strip_prefix('-')).map(str::trim).collect();
+    let mut changed = BTreeSet::new();
+    let mut file = "";
+    let mut number = 0;
+    for line in diff.lines() {
+        if let Some(path) = line.strip_prefix("+++ ") {
+            file = path;
+        } else if let Some(hunk) = line.strip_prefix("@@ ") {
+            // For example, `@@ -7,2 +9,3 @@` adds three lines, starting with line 9.
+            let start = hunk.split('+').nth(1).and_then(|added| added.split([',', ' ']).next());
+            number = start.and_then(|start| start.parse().ok()).expect("the header of a hunk");
+        } else if let Some(added) = line.strip_prefix('+') {
+            if !removed.contains(added.trim()) {
+                changed.insert((file.to_owned(), number));
+            }
+            number += 1;
+        }
+    }
+    changed
+}
+
+/// The mutants of the lines whose number `is_wanted`.
+fn patches_of(file: &str, text: &str, is_wanted: impl Fn(usize) -> bool) -> Vec<Patch> {
+    let tests = ["#[cfg(test)]\nmod tests {", "#[cfg(test)]\npub mod "];
+    let code = &text[..tests.iter().filter_map(|it| text.find(it)).min().unwrap_or(text.len())];
     let lines: Vec<&str> = code.split_inclusive('\n').collect();
     let mut patches = Vec::new();
     let mut end = 0;
@@ -138,7 +247,10 @@ fn patches_of(file: &str, text: &str) -> Vec<Patch> {
         if line.ends_with([';', '{', '}']) {
             statement = None;
         }
-        if starts_with_any(first, UNMUTATED) || !can_have_second_body(text, start..end) {
+        if !is_wanted(index + 1)
+            || starts_with_any(first, UNMUTATED)
+            || !can_have_second_body(text, start..end)
+        {
             continue;
         }
         let next = lines.get(index + 1).map_or("", |next| next.trim());
@@ -244,7 +356,8 @@ fn below(&self) -> impl Iterator<Item = u64> {
     self.all().filter(|it| *it < 5)
 }
 ";
-    let names: Vec<String> = patches_of("f", text).into_iter().map(|it| it.name).collect();
+    let names: Vec<String> =
+        patches_of("f", text, |_| true).into_iter().map(|it| it.name).collect();
     let expected = [
         "f:5: if !(self.is_open)",
         "f:7: && last <= end",
@@ -253,6 +366,27 @@ fn below(&self) -> impl Iterator<Item = u64> {
         "f:9: if false { self.cut(at - 1); }",
     ];
     assert_eq!(names, expected);
-    let all = all_patches();
-    assert!(SOURCES.iter().all(|prefix| all.iter().any(|it| it.file.starts_with(prefix))));
+    let all = all_patches(None);
+    assert!(CRATES.iter().all(|prefix| all.iter().any(|it| it.file.starts_with(prefix))));
+}
+
+#[test]
+fn a_moved_line_has_not_changed() {
+    let diff = "\
+--- a.rs
++++ a.rs
+@@ -3 +2,0 @@ fn close() {
+-    self.flush();
+@@ -9 +8 @@ fn next() {
+-    at + 1
++    at + 2
+--- b.rs
++++ b.rs
+@@ -4,0 +5,3 @@ fn close() {
++    if self.is_open {
++        self.flush();
++    }
+";
+    let expected = [("a.rs", 8), ("b.rs", 5), ("b.rs", 7)];
+    assert_eq!(changed_lines(diff), expected.map(|(file, line)| (file.to_owned(), line)).into());
 }

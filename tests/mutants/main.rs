@@ -11,6 +11,7 @@
 //! ```text
 //! CORED_MUTANTS          'part of a name,part of another'; by default, all
 //! CORED_MUTANT_SAMPLE    if set, this many random mutants are generated and run instead
+//! CORED_MUTANT_SINCE     a commit; the sample is drawn only from the lines changed since then
 //! CORED_MUTANT_SECONDS   the budget in CPU-seconds; a mutant that must be found gets five
 //! CORED_MUTANT_SEED      the first seed, which also draws the sample; by default, 0
 //! CORED_MUTANT_PROFILE   cargo's profile; by default, `sim`. `dev` reuses the build of the tests
@@ -340,8 +341,32 @@ fn changed_root(text: &str, patches: &[Patch]) -> String {
     )
 }
 
-/// Builds the simulation with these mutants from a copy of the sources, and returns its path.
+/// Builds the simulation with these mutants, and returns its path.
 fn build(profile: &str, patches: &[Patch]) -> PathBuf {
+    // Select the same packages as the builds whose dependencies it reuses, for the same features.
+    let packages = match profile {
+        "dev" => &["--workspace", "--examples"][..],
+        _ => &["--package=cored-sim"][..],
+    };
+    build_copy(profile, patches, packages).simulation
+}
+
+/// The executables that contain the mutants.
+struct Build {
+    simulation: PathBuf,
+    /// Ordered by path.
+    tests: Vec<TestBinary>,
+}
+
+struct TestBinary {
+    path: PathBuf,
+    /// The directory of its package in the copy of the sources.
+    package: PathBuf,
+}
+
+/// Builds the simulation and the `targets`, which are flags of cargo, from a copy of the sources
+/// that has these mutants.
+fn build_copy(profile: &str, patches: &[Patch], targets: &[&str]) -> Build {
     let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let root = scratch.join("mutants");
     let read = |file| fs::read_to_string(tree().join(file)).expect("a file of the sources");
@@ -357,7 +382,8 @@ fn build(profile: &str, patches: &[Patch]) -> PathBuf {
         read("Cargo.toml").replacen(version, &format!("{version}-mutants"), 1),
     );
     let manifest = read("crates/sim/Cargo.toml").replace("name = \"sim\"", "name = \"mutant\"");
-    files.insert("crates/sim/Cargo.toml", manifest);
+    // The simulation's own tests are never run, so `--tests` must not build them.
+    files.insert("crates/sim/Cargo.toml", manifest.replace("[lib]\n", "[lib]\ntest = false\n"));
     let mut copy = BTreeMap::new();
     for name in ["src", "proto", "wal", "crates", "loadgen", "benches"] {
         read_directory(tree(), Path::new(name), &mut copy);
@@ -365,21 +391,28 @@ fn build(profile: &str, patches: &[Patch]) -> PathBuf {
     copy.extend(files.into_iter().map(|(file, text)| (file.into(), text.into_bytes())));
     update_directory(&root, &copy);
     let target = scratch.parent().expect("it is in the target directory");
-    // Select the same packages as the builds whose dependencies it reuses, for the same features.
-    let (packages, directory) = match profile {
-        "dev" => (&["--workspace", "--examples"][..], "debug"),
-        _ => (&["--package=cored-sim"][..], profile),
-    };
     let output = Command::new(env!("CARGO"))
         .args(["build", "--quiet", "--offline", "--profile", profile, "--bin", "mutant"])
-        .args(packages)
+        .args(["--message-format", "json-render-diagnostics"])
+        .args(targets)
         .current_dir(&root)
         .env("CARGO_TARGET_DIR", target)
         .output()
         .expect("cargo runs");
     let output_text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "the mutants do not build:\n{output_text}");
-    target.join(directory).join("mutant")
+    let mut tests = Vec::new();
+    for line in String::from_utf8_lossy(&output.stdout).lines() {
+        let message: serde_json::Value = serde_json::from_str(line).expect("a message of cargo");
+        if message["profile"]["test"] == true {
+            let path = |field: &str| PathBuf::from(message[field].as_str().expect("a path"));
+            let package = path("manifest_path").parent().expect("a directory").to_owned();
+            tests.push(TestBinary { path: path("executable"), package });
+        }
+    }
+    tests.sort_by(|a, b| a.path.cmp(&b.path));
+    let directory = if profile == "dev" { "debug" } else { profile };
+    Build { simulation: target.join(directory).join("mutant"), tests }
 }
 
 /// File contents, by relative path.
