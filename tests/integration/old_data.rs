@@ -134,6 +134,12 @@ fn a_data_directory_opens_intact_or_is_rejected_untouched() {
     }
 }
 
+#[test]
+fn the_data_directory_of_the_first_release_with_deltas_has_one() {
+    let found = releases(".tar.gz").into_iter().find(|(name, _)| name == "0.8.0");
+    assert_eq!(unpack(&found.expect("a fixture").1).deltas(), Some(1));
+}
+
 fn check_rejected(archive: &Path, reason: &str) {
     let (place, untouched) = (unpack(archive), unpack(archive));
     for flags in [&[][..], &["--follow=http://127.0.0.1:1"]] {

@@ -4,7 +4,7 @@
 #   tests/releases/make.sh target/release/cored     # writes tests/releases/VERSION.{tar,snap}.gz, some KiB
 #
 # The directory contains versions before and after a checkpoint, two compactions, leases and an alarm. Its member was
-# killed. The backup has the state of the checkpoint.
+# killed. The checkpoint has a delta, and the backup has the state of the checkpoint.
 set -euo pipefail
 SERVER=$(realpath "${1:?usage: make.sh CORED}")
 cd "$(dirname "$0")"
@@ -29,10 +29,11 @@ for key in a b c d e; do put $key one; done                     # revisions 2 to
 put big "$(printf '%070000d' 7)"                                # 7
 post lease/grant '{"ID": "71", "TTL": "1000000"}'
 put leased one 71                                               # 8
+post maintenance/defragment '{}'                                # a checkpoint with blocks
 put a two                                                       # 9
 delete b                                                        # 10
 post kv/compaction '{"revision": "8", "physical": true}'
-post maintenance/defragment '{}'                                # a checkpoint; the rest is in the logs
+# The backup causes a checkpoint with a delta. The rest is in the logs.
 "${SERVER%/*}/coredctl" --endpoints "$URL" snapshot save --native "$DIR/backup"
 gzip -9n <"$DIR/backup" >"$VERSION.snap.gz"
 put a three                                                     # 11
