@@ -184,6 +184,9 @@ impl World {
             return Ok(());
         }
         for (lane, shard) in engine.settled_shards() {
+            // The balancer and the triggers of checkpoints rely on it, and no response shows it.
+            let published = order.lanes().sealed_layers(lane);
+            expect_equal("the count of sealed layers", &published, &shard.store().sealed_count())?;
             let is_new =
                 |checkpoint: &&Arc<Checkpoint>| last.checkpoint.as_ptr() != Arc::as_ptr(checkpoint);
             if let Some(checkpoint) = shard.store().checkpoint().filter(is_new) {

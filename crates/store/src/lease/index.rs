@@ -367,6 +367,21 @@ mod tests {
         assert_eq!(visited(&mut index), b"abc", "no pending key is skipped");
     }
 
+    #[test]
+    fn a_step_of_sharing_looks_up_few_keys_and_few_bytes() {
+        for (key_bytes, lookups_max) in [(100, 16), (1 << 20, 1)] {
+            let mut index = AttachedKeys::default();
+            (0..20).for_each(|byte| index.bind(&vec![byte; key_bytes], LeaseId(1)));
+            index.restart_sharing(b"");
+            let lookups = std::cell::Cell::new(0);
+            index.share(0, |_| {
+                lookups.update(|count| count + 1);
+                None
+            });
+            assert_eq!(lookups.get(), lookups_max, "with keys of {key_bytes} bytes");
+        }
+    }
+
     fn keys(index: &AttachedKeys, store: &Store, lease: Option<LeaseId>) -> Vec<Bytes> {
         index.keys_from(store, lease, &[]).map(AttachedKey::to_bytes).collect()
     }

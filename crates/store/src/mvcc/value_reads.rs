@@ -312,6 +312,7 @@ impl Store {
     fn take_missing(&mut self) -> Option<MissingValues> {
         let held = HeldValues(std::mem::take(self.attempt.held.as_mut()));
         let is_retry = std::mem::take(&mut self.attempt.is_retry);
+        let has_missed = self.has_missed();
         let mut reads = self.missing_reads();
         self.attempt.missing.take();
         self.attempt.missing_bytes.set(0);
@@ -323,6 +324,7 @@ impl Store {
                 fills_cache: true,
             });
         }
+        debug_assert_eq!(has_missed, !reads.is_empty(), "an attempt must know that it has missed");
         if reads.is_empty() {
             return None;
         }

@@ -15,6 +15,7 @@ use super::*;
 use crate::file_system::OsFileSystem;
 use crate::files::FILE_MODE;
 
+mod backups;
 mod corruption;
 mod segments;
 mod steps;
@@ -404,23 +405,6 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
     drop(reader);
     checkpoints.tidy_up();
     assert_eq!(disk.names(), ["000000000003.blocks", "000000000003.manifest"]);
-}
-
-#[test]
-fn a_backup_has_the_deltas_of_its_checkpoint() {
-    let (_disk, mut checkpoints) = TestDirectory::with(3_000);
-    write(&mut checkpoints, [0, 1_500], 2).expect("a checkpoint");
-    let found = write(&mut checkpoints, [1_500, 3_000], 3).expect("a checkpoint");
-    assert_eq!(found.manifest.contents.deltas.len(), 2);
-    let mut file = cored_engine::checkpoint_format::Snapshot::of(&found.manifest).head();
-    let mut parts = FilePartStream::new(Arc::clone(&found.checkpoint), |_| true);
-    while let Some(chunk) = parts.next_chunk().expect("intact") {
-        file.extend(chunk);
-    }
-    let backup = crate::backup::native::Snapshot::open(file.into()).expect("a valid backup");
-    backup.check().expect("intact");
-    let value = |number| Some(backup.checkpoint().latest(key(number).as_bytes())?.value.bytes()[0]);
-    assert_eq!([0, 1, 1_500, 3_000].map(value), [2, 1, 3, 3].map(Some));
 }
 
 #[test]

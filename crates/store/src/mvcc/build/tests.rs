@@ -267,6 +267,20 @@ fn a_checkpoint_has_little_space_overhead() {
     assert!(share < 1.21, "{share} of the logical bytes");
 }
 
+/// A restore must not need memory for the whole index twice.
+#[test]
+fn a_bulk_build_writes_its_blocks_while_keys_are_added() {
+    const VALUE_BYTES: usize = 100;
+    let mut memory = MemorySink::new(1);
+    let mut build = BulkBuild::new(&mut memory, Revision::ZERO, &ValueSettings::default());
+    let keys = 10 * BLOCK_BYTES / VALUE_BYTES;
+    for key in (0..keys).map(usize::to_be_bytes) {
+        build.add(&key, &[version(&key, 2, 0, Some(&[7; VALUE_BYTES]))]).expect("memory");
+    }
+    drop(build);
+    assert!(memory.bytes.len() >= 7 * BLOCK_BYTES, "{} bytes are written", memory.bytes.len());
+}
+
 /// A sink that fails after this many calls.
 struct FailingSink(usize);
 
