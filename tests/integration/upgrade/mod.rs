@@ -204,7 +204,9 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     let (status, output) = cluster.members[2].process.end();
     assert_eq!(status.code(), Some(16), "{output}");
     assert!(!output.contains(READY) && output.contains("etcdctl downgrade enable"), "{output}");
-    let diff = Command::new("diff").arg("-r").arg(&data).arg(&untouched).status();
+    // The lock file has only the ID of the last process.
+    let diff =
+        Command::new("diff").args(["-r", "--exclude=lock"]).arg(&data).arg(&untouched).status();
     assert!(diff.expect("there is diff").success());
     restart(&mut cluster, 2, &next);
 
