@@ -268,6 +268,13 @@ pub const RELEASES: &[Mutant] = &[
         with: "        !self.properties.has_older_formats\n",
     },
     Mutant {
+        name: "a canceled downgrade counts as complete",
+        rule: "version",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
+        replace: "if core.release() > Release::OLDEST {\n            return true;",
+        with: "if core.control.version.downgrade == Downgrade::No {\n            return core.release() > Release::OLDEST;",
+    },
+    Mutant {
         name: "a checkpoint in the newer format is sent to the older release",
         rule: "version",
         file: "crates/disk/src/checkpoints/transfer/upload.rs",

@@ -176,6 +176,11 @@ pub const SURVIVORS: &[(&str, &str)] = &[
          several times under load. `a_follower_accepts_no_more_than_it_can_start_with` tests it.",
     ),
     (
+        "a canceled downgrade counts as complete",
+        "The simulated operator never cancels a downgrade. \
+         `a_canceled_downgrade_still_converts_the_members_data` tests it.",
+    ),
+    (
         "a checkpoint in the newer format is sent to the older release",
         "The state is rare: a member must run the older release and need a copy, while its peer has \
          not yet rewritten its checkpoint for the downgrade. \

@@ -157,6 +157,14 @@ pub struct ClusterVersion {
     pub downgrade: Downgrade,
 }
 
+impl ClusterVersion {
+    /// Whether the records that follow this version may have formats that [`Release::OLDEST`] cannot
+    /// read.
+    pub fn may_have_newer_records(self) -> bool {
+        self.release > Release::OLDEST || self.downgrade == Downgrade::Begun
+    }
+}
+
 /// The progress of a downgrade. While one is active, the cluster version does not advance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Downgrade {

@@ -166,12 +166,7 @@ impl Engine {
         let members_version = core.members.configuration.version;
         let coordinator = if is_coordinator {
             let compaction = Compaction::new(setup.cores, settings.auto_compaction);
-            let director = CheckpointDirector::new(
-                checkpoint,
-                settings.checkpoint_bytes,
-                settings.scales_wal_limit,
-                settings.memory,
-            );
+            let director = CheckpointDirector::new(checkpoint, core.control.version, &settings);
             let follower = Follower::new(merge, &committed, setup.cores);
             let coordinator =
                 Coordinator::new(&core, compaction, director, follower, settings.priority);

@@ -8,11 +8,13 @@
 //! 0.8            an operator downgrades to 0.7          ─▶ 0.7 begun
 //! 0.7 begun      in effect on all cores of the leader   ─▶ 0.7 written
 //! 0.7 written    all members run release 0.7            ─▶ 0.7
+//! either stage   an operator cancels the downgrade      ─▶ 0.7
 //! ```
 //!
 //! During a downgrade, each member also writes a [`checkpoint`](crate::engine::checkpoint) without
 //! the newer formats. The member also evicts the log entries from before `written`, which may be in
-//! the newer formats. A peer that still needs those entries copies a checkpoint instead.
+//! the newer formats. A peer that still needs those entries copies a checkpoint instead. Both
+//! also happen after a cancellation, because the version stays 0.7 while a member is absent.
 
 use std::collections::BTreeMap;
 

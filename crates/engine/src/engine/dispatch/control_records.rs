@@ -44,8 +44,9 @@ impl Engine {
                 let from = core.control.map.source(range, to);
                 range_move = from.map(|from| RangeMove { range: range.clone(), from, to });
             }
-            // All later records use the older formats. Remember where the newer ones end.
-            Control::Version(version) if version.downgrade == Downgrade::Written => {
+            // Whether the downgrade continues or is canceled, the records from here on use the older
+            // formats. Remember where the newer ones end.
+            Control::Version(_) if core.control.version.downgrade == Downgrade::Begun => {
                 for state in &mut core.lanes {
                     state.newer_formats_index = state.group.commit_index();
                 }
@@ -96,7 +97,7 @@ fn update_coordinator(
 ) {
     match control {
         Control::Version(version) => {
-            coordinator.checkpoint.version_changed();
+            coordinator.checkpoint.version_changed(*version);
             fx.log_events.push(LogEvent::Version(*version));
         }
         Control::Quota(_) => publish_quota(core),

@@ -6,33 +6,53 @@ use cored_store::redo;
 use super::follower::following;
 use super::*;
 
+/// A follower of this release.
+fn upgraded() -> Node {
+    let mut node = following(None);
+    node.turn(0, vec![Input::Release { member: 1, release: Release::OWN }]);
+    node
+}
+
+/// The versions take effect between two ticks.
+fn downgrade_through(node: &mut Node, stages: [Downgrade; 2]) {
+    for downgrade in stages {
+        let version =
+            redo::Control::Version(ClusterVersion { release: Release::OLDEST, downgrade });
+        node.engines[0].apply_control(&version, &mut Effects::default());
+    }
+}
+
+fn has_newer_formats_after_checkpoint(node: &mut Node) -> bool {
+    node.tick(0);
+    let build = node.build.take().expect("a checkpoint");
+    node.turn(0, vec![Input::Built(Some(build_checkpoint(&build)))]);
+    node.settle();
+    node.engines[0].stats().has_newer_formats
+}
+
 #[test]
 fn each_downgrade_needs_a_checkpoint_before_the_older_release_can_start() {
-    let mut node = following(None);
-    let release = Release::from_number(Release::default().number() + 1);
-    node.turn(0, vec![Input::Release { member: 1, release }]);
-    node.engines[0].core.control.version.downgrade = Downgrade::Written;
-    let has_newer_formats_after_checkpoint = |node: &mut Node| {
-        node.tick(0);
-        let build = node.build.take().expect("a checkpoint");
-        node.turn(0, vec![Input::Built(Some(build_checkpoint(&build)))]);
-        node.settle();
-        node.engines[0].stats().has_newer_formats
-    };
+    let mut node = upgraded();
+    downgrade_through(&mut node, [Downgrade::Begun, Downgrade::Written]);
     assert!(node.engines[0].stats().has_newer_formats);
     assert!(!has_newer_formats_after_checkpoint(&mut node));
     node.send(0, Request::Checkpoint);
     node.settle();
     assert!(node.build.is_some());
     assert!(!node.engines[0].stats().has_newer_formats, "a later checkpoint changes nothing");
-    // The operator requests the downgrade again. Both records take effect between two ticks.
-    for downgrade in [Downgrade::Begun, Downgrade::Written] {
-        let version = ClusterVersion { downgrade, ..ClusterVersion::default() };
-        let version = redo::Control::Version(version);
-        node.engines[0].apply_control(&version, &mut Effects::default());
-    }
+    // The operator requests the downgrade again.
+    downgrade_through(&mut node, [Downgrade::Begun, Downgrade::Written]);
     assert!(node.engines[0].stats().has_newer_formats);
     assert!(has_newer_formats_after_checkpoint(&mut node), "it was frozen before those records");
+    assert!(!has_newer_formats_after_checkpoint(&mut node));
+}
+
+/// The cluster version then stays that of the older release for as long as a member is absent.
+#[test]
+fn a_canceled_downgrade_still_converts_the_members_data() {
+    let mut node = upgraded();
+    downgrade_through(&mut node, [Downgrade::Begun, Downgrade::No]);
+    assert!(node.engines[0].stats().has_newer_formats);
     assert!(!has_newer_formats_after_checkpoint(&mut node));
 }
 

@@ -10,7 +10,7 @@ mod triggers;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cored_store::format_version::{Downgrade, Release};
+use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::mvcc::checkpoint::{Checkpoint, Corruption};
 use cored_store::mvcc::{Layer, ReplacedLayers};
 use cored_store::probe::probe;
@@ -26,9 +26,10 @@ use crate::checkpoint_format::Manifest;
 use crate::engine::core::Core;
 use crate::engine::message::Origin;
 use crate::engine::message::checkpoint::{Growth, Message};
-use crate::engine::turn::{BackgroundWork, CheckpointBuild, Decision, Effects, LogEvent};
+use crate::engine::turn::{
+    BackgroundWork, CheckpointBuild, Decision, Effects, EngineSettings, LogEvent,
+};
 use crate::lane::Cut;
-use crate::memory::Memory;
 use crate::request::{DefragmentResult, Reply, ReplyBody};
 
 const FOR_CLIENT: Reason = Reason::Request("a client requested it");
@@ -66,8 +67,8 @@ pub struct CheckpointDirector {
     /// Whether the latest checkpoint or the one in progress has pinned garbage, as last passed to
     /// `Pins::set_behind`. Stays set until a checkpoint without such garbage is complete.
     has_pinned_garbage: bool,
-    /// During a downgrade, whether a checkpoint that the older release can read is complete. It stays
-    /// set during later checkpoints, which follow each other without a pause under a heavy load.
+    /// Whether the older release can read the latest complete checkpoint, and the logs after it. It
+    /// stays set during later checkpoints, which follow each other without a pause under a heavy load.
     is_converted: bool,
     shutdown: Shutdown,
 }
@@ -80,7 +81,7 @@ struct Properties {
     compacted: Revision,
     /// Whether the checkpoint has pinned garbage.
     keeps_pinned: bool,
-    /// During a downgrade, whether the older release can read the checkpoint.
+    /// Whether the older release can read the checkpoint, and the logs after it.
     has_older_formats: bool,
 }
 
@@ -94,14 +95,15 @@ struct Shutdown {
 }
 
 impl CheckpointDirector {
-    /// `latest` is the checkpoint that the member has started from, if any.
+    /// `latest` is the checkpoint that the member has started from, if any, and `version` is the
+    /// cluster version at its position.
     pub fn new(
         latest: Option<Arc<Checkpoint>>,
-        checkpoint_bytes: u64,
-        scales_wal_limit: bool,
-        memory: Memory,
+        version: ClusterVersion,
+        settings: &EngineSettings,
     ) -> CheckpointDirector {
-        let mut policy = Policy::new(checkpoint_bytes, scales_wal_limit, memory);
+        let mut policy =
+            Policy::new(settings.checkpoint_bytes, settings.scales_wal_limit, settings.memory);
         if let Some(latest) = &latest {
             policy.set_latest(latest);
         }
@@ -116,7 +118,7 @@ impl CheckpointDirector {
             defragmentation: None,
             finished_defragmentation: None,
             has_pinned_garbage: false,
-            is_converted: false,
+            is_converted: version.downgrade == Downgrade::No && !version.may_have_newer_records(),
             shutdown: Shutdown::default(),
         }
     }
@@ -171,19 +173,21 @@ impl CheckpointDirector {
     /// Whether this member may have data that the previous release cannot read. `releases` has the
     /// release that each member runs, by member ID.
     pub fn has_newer_formats(&self, core: &Core, releases: &BTreeMap<u64, Release>) -> bool {
-        if core.control.version.downgrade == Downgrade::No {
-            return core.release() > Release::OLDEST;
+        if core.release() > Release::OLDEST {
+            return true;
         }
         !self.is_converted
             && releases.get(&core.members.id).is_some_and(|own| *own > core.release())
     }
 
-    /// Called when the cluster version changes, for example because a downgrade was canceled or
-    /// restarted. Records in the newer formats may follow, so the latest checkpoint no longer
-    /// proves that the older release can read this member's data.
-    pub fn version_changed(&mut self) {
-        self.properties.has_older_formats = false;
-        self.is_converted = false;
+    /// Called when the cluster version changes. If records in the newer formats may follow, neither
+    /// the latest checkpoint nor the one in progress proves that the older release can read this
+    /// member's data. Only a later checkpoint does, even if the downgrade is canceled meanwhile.
+    pub fn version_changed(&mut self, version: ClusterVersion) {
+        if version.may_have_newer_records() {
+            self.properties.has_older_formats = false;
+            self.is_converted = false;
+        }
     }
 
     /// Called on each tick during shutdown. Stops waiting for the final checkpoint after
@@ -241,7 +245,7 @@ impl CheckpointDirector {
             defragments_through: self.defragmentation.as_mut().map(Defragmentation::begin_pass),
             threads: core.order.activity().build_threads(),
         };
-        self.properties.has_older_formats = core.control.version.downgrade == Downgrade::Written;
+        self.properties.has_older_formats = !core.control.version.may_have_newer_records();
         self.stage = Stage::Freezing { missing: core.core_count, build, release, _pin: pin };
         let epoch = Arc::new(core.control.epoch.clone());
         core.send_to_all(|| Message::Freeze { at, epoch: Arc::clone(&epoch) }, fx);

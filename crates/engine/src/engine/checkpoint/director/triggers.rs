@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use cored_store::format_version::{Downgrade, Release};
+use cored_store::format_version::Release;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::probe::probe;
 use cored_store::types::Revision;
@@ -75,8 +75,7 @@ impl CheckpointDirector {
             self.defragmentation.get_or_insert_default();
             return Some("a copy of a checkpoint needs room");
         }
-        if core.control.version.downgrade == Downgrade::Written
-            && self.has_newer_formats(core, releases)
+        if !core.control.version.may_have_newer_records() && self.has_newer_formats(core, releases)
         {
             return Some("the cluster is being downgraded");
         }
