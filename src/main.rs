@@ -95,7 +95,7 @@ fn run() -> ExitCode {
             let is_human_readable = logging::is_human_readable(&config.log);
             let silent = !config.log.outputs.iter().any(|output| output == "stderr");
             match startup::run(config) {
-                Ok(()) => ExitCode::SUCCESS,
+                Ok(()) => process::exit(0),
                 Err(failure) => {
                     let code = failure.code();
                     if !is_human_readable {
@@ -104,7 +104,7 @@ fn run() -> ExitCode {
                     if silent || is_human_readable {
                         print_stderr(&format!("cored: {failure}\n"));
                     }
-                    ExitCode::from(code)
+                    process::exit(code)
                 }
             }
         }

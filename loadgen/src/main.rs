@@ -6,7 +6,6 @@ use std::fs::File;
 use std::io::{self, Read as _, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -44,11 +43,16 @@ const ALARM_STAYS: &str = "the cluster has reached its quota. Its NOSPACE alarm 
     REVISION`, which discards the history of all keys, then `coredctl defrag --cluster` if the \
     server is etcd, and `coredctl alarm disarm`";
 
-fn main() -> ExitCode {
+fn main() {
     let words: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let args = Args::read(&words).unwrap_or_else(|error| error.exit());
-    ExitCode::from(measure_and_clean_up(&args).unwrap_or_else(|error| error.print()))
+    let code = measure_and_clean_up(&args).unwrap_or_else(|error| error.print());
+    // Standard output may be closed, for instance by `head`.
+    let _ = io::stdout().flush();
+    // Skip the exit handlers of C libraries. After AWS-LC's, a thread that is still connecting would
+    // abort the process.
+    signal_hook::low_level::exit(code.into())
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -242,6 +242,23 @@ fn a_hangup_does_not_stop_the_server() {
     assert!(status.success(), "{log}");
 }
 
+/// Threads are still running then. One that dialed a peer after the handler of the TLS library had run
+/// used to abort the process.
+#[test]
+#[cfg(target_env = "gnu")]
+fn the_server_exits_without_running_exit_handlers() {
+    if common::is_other_server() {
+        return;
+    }
+    let mut server = Server::start_with(|command| {
+        // glibc then reports when it calls the constructors and the destructors of each file.
+        command.env("LD_DEBUG", "files");
+    });
+    let (status, output) = server.stop();
+    assert!(status.success(), "{output}");
+    assert!(output.contains("calling init") && !output.contains("calling fini"), "{output}");
+}
+
 #[test]
 fn a_signal_stops_the_server_cleanly_under_load() {
     for signal in [libc::SIGTERM, libc::SIGINT] {
