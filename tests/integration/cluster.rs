@@ -42,8 +42,8 @@ fn every_member_serves_requests() {
     });
     assert_eq!(list(0).as_array().map(Vec::len), Some(3));
     assert_eq!((list(1), list(2)), (list(0), list(0)));
-    for at in 0..3 {
-        let mut http = Http::connect(cluster.members[at].place.client);
+    for (at, member) in cluster.members.iter().enumerate() {
+        let mut http = Http::connect(member.place.client);
         let mut page = |path: &str| http.request("GET", path, b"").expect("a response");
         assert_eq!(page("/health").json()["health"], "true");
         assert_eq!(page("/readyz").status, 200);

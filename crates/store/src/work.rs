@@ -111,7 +111,9 @@ impl Meter {
 
     /// Compares two byte strings, and charges their common prefix.
     pub fn compare(&self, a: &[u8], b: &[u8]) -> Ordering {
-        let chunks = a.chunks_exact(COMPARISON_BYTES).zip(b.chunks_exact(COMPARISON_BYTES));
+        let (a_chunks, _) = a.as_chunks::<COMPARISON_BYTES>();
+        let (b_chunks, _) = b.as_chunks::<COMPARISON_BYTES>();
+        let chunks = a_chunks.iter().zip(b_chunks);
         let same = COMPARISON_BYTES * chunks.take_while(|(a, b)| a == b).count();
         self.bytes(same);
         a[same..].cmp(&b[same..])

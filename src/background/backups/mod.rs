@@ -73,7 +73,7 @@ impl Backups {
     /// Counts a new thread, unless there are too many.
     fn take_slot(&self) -> io::Result<ThreadSlot> {
         let add = |threads| (threads < self.threads_max).then_some(threads + 1);
-        match self.threads.fetch_update(SeqCst, SeqCst, add) {
+        match self.threads.try_update(SeqCst, SeqCst, add) {
             Ok(_) => Ok(ThreadSlot(Arc::clone(&self.threads))),
             Err(_) => Err(io::Error::other(Status::TOO_MANY_REQUESTS.message)),
         }

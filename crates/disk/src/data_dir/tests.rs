@@ -1,7 +1,5 @@
 //! Tests of opening data directories in various states.
 
-use std::os::unix::fs::PermissionsExt as _;
-
 use super::*;
 use crate::identity::FORMAT_MAX;
 

@@ -181,8 +181,8 @@ impl DiskPacer {
     /// Takes the next slot of a sequence. It may have started or even ended already.
     fn take(&self, sequence: &AtomicU64, length_ns: u64, now: Instant) -> Slot {
         let earliest_ns = self.earliest_ns(now);
-        let extend = |end_ns: u64| Some(end_ns.max(earliest_ns) + length_ns);
-        let before_ns = sequence.fetch_update(Relaxed, Relaxed, extend).expect("it always updates");
+        let extend = |end_ns: u64| end_ns.max(earliest_ns) + length_ns;
+        let before_ns = sequence.update(Relaxed, Relaxed, extend);
         let start = self.epoch + Duration::from_nanos(before_ns.max(earliest_ns));
         Slot { start, end: start + Duration::from_nanos(length_ns) }
     }

@@ -204,7 +204,7 @@ impl Order {
     fn advance(&self, to: Position) -> bool {
         debug_assert!(to <= self.counter(), "W would exceed the counter");
         let raised = |word| if self.unpack(word) < to { Some(pack(to)) } else { None };
-        let has_moved = self.watermark.fetch_update(SeqCst, SeqCst, raised).is_ok();
+        let has_moved = self.watermark.try_update(SeqCst, SeqCst, raised).is_ok();
         if has_moved {
             self.reference.follow(to);
         }

@@ -193,7 +193,7 @@ fn advance(
         }
         Some(due_ns.max(now_ns).saturating_add(cost_ns))
     };
-    due_ns.fetch_update(Relaxed, Relaxed, charge).ok().map(wait_ns)
+    due_ns.try_update(Relaxed, Relaxed, charge).ok().map(wait_ns)
 }
 
 /// A user's limit on watchers, and the meters that count them. Watchers are counted even if `max`

@@ -127,8 +127,8 @@ fn pauses(keys: u64) -> Vec<Pause> {
     cluster.stall_builds(true);
     let mut pauses = vec![cluster.during("a move of new versions", |it| it.move_to(1))];
     assert_eq!(cluster.owner_of_upper_keys(), [1; 6]);
-    for member in 0..3 {
-        cluster.bench.world.members[member].order.checkpoints().request();
+    for member in &cluster.bench.world.members {
+        member.order.checkpoints().request();
     }
     pauses.push(cluster.during("the start of a checkpoint", |_| {}));
     pauses.push(cluster.during("a move during a checkpoint", |it| it.move_to(0)));

@@ -132,7 +132,7 @@ pub(in crate::mvcc) fn version_bytes(version: &VersionRef<'_>) -> u64 {
 }
 
 pub(in crate::mvcc) fn tops(hints: &[u32]) -> Vec<u32> {
-    hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]).collect()
+    hints.as_chunks::<GROUP>().0.iter().map(|group| group[GROUP - 1]).collect()
 }
 
 /// Counts instead of doing a binary search. The loads are then independent, so the CPU fetches their
@@ -488,7 +488,7 @@ impl<'a> BlockView<'a> {
             && block.places.first()?.at.to_native() == 0
             && self.first_version(0) == 0;
         let hints = block.hints.as_slice();
-        let tops = hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]);
+        let tops = hints.as_chunks::<GROUP>().0.iter().map(|group| group[GROUP - 1]);
         if !has_valid_shape || !tops.eq(block.tops.iter().copied()) {
             return None;
         }

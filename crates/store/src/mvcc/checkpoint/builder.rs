@@ -89,9 +89,9 @@ impl<'a> BlockSlice<'a> {
         let mut tasks = Vec::new();
         let mut task_start = start;
         let mut sum = 0;
-        for number in start..self.descriptors.len().saturating_sub(1) {
+        let last = self.descriptors.len().saturating_sub(1);
+        for (number, descriptor) in self.descriptors[..last].iter().enumerate().skip(start) {
             sum += size(number);
-            let descriptor = &self.descriptors[number];
             if sum >= task_bytes
                 && descriptor.keys > 0
                 && descriptor.len as usize >= block_bytes / 4

@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use cored_random::Random;
-use prost::Message as _;
 
 use super::super::super::{Event, Registry};
 use super::*;
