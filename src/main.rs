@@ -1,7 +1,7 @@
 //! The `cored` binary: parses flags, sets up logging, and runs a member. Its subcommands check a
 //! data directory (`verify`), print one (`dump`), and run a development cluster (`dev`).
 
-use std::ffi::{OsString, c_int, c_long};
+use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -18,14 +18,6 @@ use cored_store::types::Revision;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
-
-unsafe extern "C" {
-    fn mi_option_set_default(option: c_int, value: c_long);
-    safe fn mi_version() -> c_int;
-}
-
-/// `mi_option_page_reclaim_on_free`, and the version of mimalloc in which it has this number.
-const RECLAIM_ON_FREE: (c_int, c_int) = (35, 30302);
 
 /// The exit code for a usage error, as in Go.
 const USAGE: u8 = 2;
@@ -84,7 +76,6 @@ fn run() -> ExitCode {
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
     match cored_config::read(arguments, environment, process::limits::default_cores_max()) {
         Ok((config, notices)) => {
-            share_full_pages();
             process::init();
             start_housekeeping();
             if let Err(error) = logging::start(&config.log) {
@@ -126,20 +117,6 @@ fn run() -> ExitCode {
             }
             ExitCode::FAILURE
         }
-    }
-}
-
-/// Keeps a thread from taking back a full page of the allocator when it frees a block in it.
-///
-/// After a compaction, a core would otherwise own nearly all pages with its versions. The next
-/// checkpoint frees the remaining versions on another thread, and an idle owner never notices that
-/// these pages are empty. With 100,000 keys, the server then kept 162 MiB instead of 35 MiB.
-fn share_full_pages() {
-    let (option, version) = RECLAIM_ON_FREE;
-    debug_assert_eq!(mi_version(), version, "check the option's number in mimalloc.h");
-    if mi_version() == version {
-        // SAFETY: no other thread has been started that could read the option.
-        unsafe { mi_option_set_default(option, -1) };
     }
 }
 

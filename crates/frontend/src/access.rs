@@ -215,7 +215,7 @@ mod tests {
         let (verb, path) = line.split_once(' ').expect("two words");
         let mut request = Request::builder().method(verb).uri(path);
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         access.rejection(&request.body(()).expect("a request"), path, sender).is_none()
     }

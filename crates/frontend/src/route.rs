@@ -150,7 +150,8 @@ fn redirect(path: &str, query: Option<&str>) -> Response<Body> {
     }
     let mut response = Response::new(Body::Nothing);
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    if let Ok(location) = HeaderValue::try_from(location) {
+    // From bytes, because the query is kept as it came, and need not be ASCII.
+    if let Ok(location) = HeaderValue::from_bytes(location.as_bytes()) {
         response.headers_mut().insert(LOCATION, location);
     }
     response
@@ -185,6 +186,7 @@ mod tests {
             ("/\t/evil.example", None, "/%09/evil.example"),
             ("/a b?c%/\u{e9}", Some("d=%20"), "/a%20b%3Fc%25/%C3%A9?d=%20"),
             ("/v3/", None, "/v3/"),
+            ("/v3/", Some("\u{e9}"), "/v3/?\u{e9}"),
         ] {
             assert_eq!(redirect(path, query).headers()[LOCATION], location);
         }

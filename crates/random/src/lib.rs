@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 /// A seeded random number generator.
 #[derive(Clone, Debug)]

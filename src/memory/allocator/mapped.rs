@@ -13,7 +13,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, TryLockError};
 
-use super::ffi::{mi_free, mi_malloc_aligned, mi_usable_size};
+use mimalloc::sys::{mi_free, mi_malloc_aligned, mi_usable_size};
 
 pub(super) const BYTES_MIN: usize = 80 << 10;
 pub(super) const BYTES_MAX: usize = 512 << 10;
@@ -97,7 +97,7 @@ pub(super) fn is_wanted(size: usize, align: usize) -> bool {
 pub(super) fn alloc(size: usize) -> *mut u8 {
     let Some(spare) = with_spares(|spares| spares.take_closest(size)).flatten() else {
         // SAFETY: the function accepts any size, and the alignment is a power of two.
-        return unsafe { mi_malloc_aligned(BYTES_MAX, ALIGN) };
+        return unsafe { mi_malloc_aligned(BYTES_MAX, ALIGN).cast() };
     };
     let block = std::ptr::with_exposed_provenance_mut::<u8>(spare.address);
     let end = size.next_multiple_of(rustix::param::page_size());
@@ -118,13 +118,13 @@ pub(super) unsafe fn free(block: *mut u8, size: usize) {
     // from `alloc`. But any block with this alignment and room is as good.
     // SAFETY: the caller guarantees that the block is valid.
     let has_room =
-        block.addr().is_multiple_of(ALIGN) && unsafe { mi_usable_size(block) } >= BYTES_MAX;
+        block.addr().is_multiple_of(ALIGN) && unsafe { mi_usable_size(block.cast()) } >= BYTES_MAX;
     let spare = Spare { address: block.expose_provenance(), size };
     if is_wanted(size, 1) && has_room && with_spares(|spares| spares.add(spare)) == Some(true) {
         return;
     }
     // SAFETY: the caller upholds the same contract.
-    unsafe { mi_free(block) }
+    unsafe { mi_free(block.cast()) }
 }
 
 /// Returns the spares to the kernel.

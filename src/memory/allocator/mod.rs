@@ -1,9 +1,9 @@
 //! The server's allocator. It allocates and frees many buffers of a few KiB. glibc's allocator
 //! searches and coalesces free lists for each, which took a seventh of a JSON request's CPU time.
 
-mod ffi;
 mod live;
 mod mapped;
+mod options;
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -12,21 +12,25 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::thread::Thread;
 
 use mimalloc::MiMalloc;
+use mimalloc::sys::{
+    MI_SMALL_SIZE_MAX, mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_malloc_small,
+};
 
-use ffi::{mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_malloc_small};
 pub(crate) use live::live_bytes;
 pub use mapped::release_spares;
 pub(crate) use mapped::set_limit;
 
 /// Returns the memory that has been free for at least a second to the kernel.
 pub fn release_idle_memory() {
-    mi_collect(false);
+    // SAFETY: any thread may call it at any time.
+    unsafe { mi_collect(false) };
 }
 
 /// Returns all free pages to the kernel, even those that are about to be used again.
 pub(crate) fn release_free_memory() {
     release_spares();
-    mi_collect(true);
+    // SAFETY: any thread may call it at any time.
+    unsafe { mi_collect(true) };
 }
 
 static IS_TIGHT: AtomicBool = AtomicBool::new(false);
@@ -46,7 +50,7 @@ pub(crate) fn release_own_pages() {
 
 /// Blocks up to this size, which is the most that `mi_malloc_small` accepts, do not count toward the
 /// [`Trigger`]. There are too many, and they add up slowly.
-const UNCOUNTED_BYTES_MAX: usize = 128 * size_of::<usize>();
+const UNCOUNTED_BYTES_MAX: usize = MI_SMALL_SIZE_MAX;
 
 /// A thread reports what it has allocated in batches of this size, so that cores rarely write to the
 /// same cache line.
@@ -118,7 +122,7 @@ fn alloc_counted(size: usize, align: usize) -> *mut u8 {
     let block = unsafe {
         if align <= align_of::<usize>() { mi_malloc(size) } else { mi_malloc_aligned(size, align) }
     };
-    note_live(block, size as isize)
+    note_live(block.cast(), size as isize)
 }
 
 /// Counts `bytes` as live, unless the allocation of `block` has failed.
@@ -133,8 +137,8 @@ fn note_live(block: *mut u8, bytes: isize) -> *mut u8 {
 /// `size` is at most [`UNCOUNTED_BYTES_MAX`].
 #[inline(never)]
 unsafe fn alloc_small(size: usize) -> *mut u8 {
-    // SAFETY: the function accepts sizes up to 128 words.
-    live::add_then(size as isize, move || unsafe { mi_malloc_small(size) })
+    // SAFETY: the function accepts sizes up to that limit.
+    live::add_then(size as isize, move || unsafe { mi_malloc_small(size).cast() })
 }
 
 /// # Safety
@@ -146,7 +150,7 @@ unsafe fn free(block: *mut u8, size: usize) {
         return unsafe { free_large(block, size) };
     }
     // SAFETY: the caller upholds the same contract.
-    live::add_then(-(size as isize), move || unsafe { mi_free(block) });
+    live::add_then(-(size as isize), move || unsafe { mi_free(block.cast()) });
 }
 
 /// # Safety
@@ -157,8 +161,8 @@ unsafe fn free_large(block: *mut u8, size: usize) {
     live::add_then(-(size as isize), move || unsafe { mapped::free(block, size) });
 }
 
-/// mimalloc. Its crate passes every allocation to `mi_malloc_aligned`, which takes twice as long as
-/// `mi_malloc`, and ten times as long whenever a page's list of free blocks is empty.
+/// mimalloc, with a count of the live bytes, and with separate mappings for the large blocks of a
+/// small member.
 pub struct Allocator;
 
 // SAFETY: all blocks come from mimalloc, which frees and resizes them in the same way however they

@@ -113,7 +113,7 @@ impl Stream {
     ) -> Stream {
         let mut head = http::Request::post(format!("http://x/etcdserverpb.{path}"));
         for (name, value) in [("content-type", "application/grpc")].iter().chain(metadata) {
-            head = head.header(*name, *value);
+            head = head.header(*name, value.as_bytes());
         }
         let mut connection = connection.clone().ready().await.unwrap();
         let (response, requests) = connection.send_request(head.body(()).unwrap(), false).unwrap();
@@ -209,7 +209,7 @@ pub async fn exchange_on(
         .uri(format!("http://127.0.0.1:{port}{}", request.path))
         .header("content-type", request.content_type);
     for (name, value) in &request.headers {
-        builder = builder.header(*name, *value);
+        builder = builder.header(*name, value.as_bytes());
     }
     let head = builder.body(()).expect("a request that HTTP allows");
     let (response, mut body) = send.send_request(head, false)?;

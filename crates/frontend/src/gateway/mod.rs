@@ -272,7 +272,7 @@ pub(super) fn failed(status: &Status) -> Response<Body> {
     let mut response = json(Body::Whole(out.freeze(), Reservation::default()));
     *response.status_mut() = http_status(status.code);
     if status.code == Code::Unauthenticated
-        && let Ok(value) = HeaderValue::from_str(&status.message)
+        && let Ok(value) = HeaderValue::from_bytes(status.message.as_bytes())
     {
         response.headers_mut().insert(WWW_AUTHENTICATE, value);
     }
