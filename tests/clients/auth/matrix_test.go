@@ -400,8 +400,7 @@ func TestMatrix(t *testing.T) {
 }
 
 func result(err error) string {
-	var canceled reason
-	if errors.As(err, &canceled) {
+	if canceled, ok := errors.AsType[reason](err); ok {
 		if known, found := shorts[string(canceled)]; found {
 			return known
 		}

@@ -26,6 +26,7 @@ type Config struct {
 	ListenPeerUrls              []url.URL
 	AdvertisePeerUrls           []url.URL
 	ClientTLSInfo               transport.TLSInfo
+	QuotaBackendBytes           int64
 	UnsafeNoFsync               bool
 	WatchProgressNotifyInterval time.Duration
 	ZapLoggerBuilder            any
@@ -64,6 +65,7 @@ func StartEtcd(config *Config) (*Etcd, error) {
 		"--listen-client-urls="+endpoint,
 		"--advertise-client-urls="+endpoint,
 		"--listen-peer-urls=http://127.0.0.1:0",
+		fmt.Sprint("--quota-backend-bytes=", config.QuotaBackendBytes),
 		fmt.Sprint("--unsafe-no-fsync=", config.UnsafeNoFsync),
 		fmt.Sprint("--watch-progress-notify-interval=", config.WatchProgressNotifyInterval))
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
