@@ -4,7 +4,6 @@
 // The file $COMMAND_FILE holds one byte. The core executes it when it next reads the clock, and then resets it to '.'.
 
 #include <fcntl.h>
-#include <stdbool.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/auxv.h>
@@ -16,16 +15,16 @@
 #include <valgrind/callgrind.h>
 
 // A turn's 500 µs then last a second, which is enough for a batch under callgrind.
-#define SLOWDOWN 2000
-#define NS_PER_S 1000000000LL
-#define VDSO_BYTES_MAX (1 << 16)
+constexpr int SLOWDOWN = 2000;
+constexpr long long NS_PER_S = 1'000'000'000;
+constexpr size_t VDSO_BYTES_MAX = 1 << 16;
 
 static volatile char *command;
 static long long real_ns, shown_ns, divisor = 1;
 static bool is_counting;
 
-static bool is_core(void) {
-  static __thread enum { UNKNOWN, CORE, OTHER } thread;
+static bool is_core() {
+  static thread_local enum { UNKNOWN, CORE, OTHER } thread;
   if (thread == UNKNOWN) {
     char name[16] = "";
     prctl(PR_GET_NAME, name);
@@ -50,7 +49,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
   if (clock != CLOCK_MONOTONIC || !is_core()) return result;
   long long now_ns = time->tv_sec * NS_PER_S + time->tv_nsec;
   if (!command) {
-    command = mmap(0, 1, PROT_READ | PROT_WRITE, MAP_SHARED, open(getenv("COMMAND_FILE"), O_RDWR), 0);
+    command = mmap(nullptr, 1, PROT_READ | PROT_WRITE, MAP_SHARED, open(getenv("COMMAND_FILE"), O_RDWR), 0);
     real_ns = shown_ns = now_ns;
   }
   if (*command != '.') {
@@ -70,5 +69,5 @@ unsigned long __getauxval(unsigned long type);
 // rustix reads clocks through the vDSO instead of the C library. It gets the one in $VDSO_FILE; see vdso.c.
 unsigned long getauxval(unsigned long type) {
   if (type != AT_SYSINFO_EHDR) return __getauxval(type);
-  return (unsigned long)mmap(0, VDSO_BYTES_MAX, PROT_READ | PROT_EXEC, MAP_PRIVATE, open(getenv("VDSO_FILE"), O_RDONLY), 0);
+  return (unsigned long)mmap(nullptr, VDSO_BYTES_MAX, PROT_READ | PROT_EXEC, MAP_PRIVATE, open(getenv("VDSO_FILE"), O_RDONLY), 0);
 }

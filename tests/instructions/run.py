@@ -129,7 +129,7 @@ class Server:
     """A member with one core under callgrind, with its files in the current directory."""
 
     def __init__(self, binary, **flags):
-        compile_library = ["cc", "-O2", "-shared", "-fPIC"]
+        compile_library = ["cc", "-std=gnu23", "-O2", "-shared", "-fPIC"]
         subprocess.run([*compile_library, ROOT / "tests/instructions/clock.c", "-o", "clock.so"], check=True)
         # A vDSO is mapped as it is, so it must have a single segment.
         single_segment = ["-nostdlib", "-Wl,-z,noseparate-code,-z,norelro,--hash-style=both"]
