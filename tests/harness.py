@@ -223,7 +223,9 @@ def create_certificates(directory, names, hosts="IP:127.0.0.1", key="rsa:2048", 
         done = subprocess.run(["openssl", *arguments.split()], cwd=directory, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
 
-    openssl(f"req -x509 -newkey {key} -nodes -days 9 -subj /CN=ca -keyout ca.key -out ca.crt")
+    # Python rejects a CA without a key usage.
+    openssl(f"req -x509 -newkey {key} -nodes -days 9 -subj /CN=ca -addext keyUsage=critical,keyCertSign,cRLSign "
+            "-keyout ca.key -out ca.crt")
     for name in names:
         openssl(f"req -newkey {key} -nodes -subj /CN={common_name or name} -addext subjectAltName={hosts} "
                 f"-keyout {name}.key -out {name}.csr")

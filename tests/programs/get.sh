@@ -3,7 +3,7 @@
 # Usage: get.sh DIR
 #
 # Existing applications are kept. If one cannot be installed, the script installs the others and exits with 1.
-# Needs Go, Python 3 with pip, and micromamba.
+# Needs Go 1.27, Python 3.15 with pip, and micromamba.
 set -uo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd)
 mkdir -p "${1:?usage: get.sh DIR}"

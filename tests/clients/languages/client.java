@@ -24,7 +24,6 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
-import java.util.stream.Collectors;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 
@@ -91,7 +90,7 @@ class Program {
         while (seen.size() < 107) {
             seen.addAll(events.poll(10, TimeUnit.SECONDS));
         }
-        equal(seen, Stream.concat(numbers(100).stream(), Collections.nCopies(7, "").stream()).collect(Collectors.toList()));
+        equal(seen, Stream.concat(numbers(100).stream(), Collections.nCopies(7, "").stream()).toList());
 
         var locks = client.getLockClient();
         long first = await(leases.grant(60)).getID();
@@ -101,7 +100,7 @@ class Program {
         try {
             waits.get(200, TimeUnit.MILLISECONDS);
             throw new AssertionError("two clients hold the same lock");
-        } catch (TimeoutException expected) {
+        } catch (TimeoutException _) {
             await(locks.unlock(held));
         }
         await(locks.unlock(await(waits).getKey()));
@@ -142,7 +141,7 @@ class Program {
         var values = new LinkedBlockingQueue<List<String>>();
         var option = WatchOption.builder().isPrefix(true).withCreateNotify(true).build();
         client.getWatchClient().watch(key(prefix), option, response -> values.add(
-            response.getEvents().stream().map(event -> text(event.getKeyValue())).collect(Collectors.toList())));
+            response.getEvents().stream().map(event -> text(event.getKeyValue())).toList()));
         equal(values.poll(10, TimeUnit.SECONDS), List.of());
         return values;
     }
@@ -188,11 +187,11 @@ class Program {
     }
 
     static List<String> values(GetResponse response) {
-        return response.getKvs().stream().map(Program::text).collect(Collectors.toList());
+        return response.getKvs().stream().map(Program::text).toList();
     }
 
     static List<String> numbers(int end) {
-        return IntStream.range(0, end).mapToObj(Integer::toString).collect(Collectors.toList());
+        return IntStream.range(0, end).mapToObj(Integer::toString).toList();
     }
 
     static String text(KeyValue pair) {

@@ -7,7 +7,8 @@ const { Etcd3 } = require("etcd3");
 const [ca, user, ...endpoints] = process.argv.slice(2);
 const connect = (password = "secret") =>
   new Etcd3({
-    hosts: endpoints.map((endpoint) => `https://${endpoint}`),
+    // The client sends the host as the TLS server name, and Node rejects an IP address there.
+    hosts: endpoints.map((endpoint) => `https://${endpoint.replace("127.0.0.1", "localhost")}`),
     credentials: { rootCertificate: fs.readFileSync(ca) },
     auth: { username: user, password },
     defaultCallOptions: (call) => (call.isStream ? {} : { deadline: Date.now() + 10000 }),

@@ -45,8 +45,10 @@ LANGUAGES = {
     "java": (
         ["java", "mvn"],
         ["pom.xml"],
-        ["mvn", "--quiet", "--batch-mode", "-Dmaven.repo.local=repository", "dependency:build-classpath", "-Dmdep.outputFile=classpath"],
-        ["java", "-Djava.util.logging.config.file=/dev/null", "-XX:TieredStopAtLevel=1", "-cp", "@classpath"],
+        ["mvn", "--quiet", "--batch-mode", "-Dmaven.repo.local=repository", "enforcer:enforce",
+         "dependency:build-classpath", "-Dmdep.outputFile=classpath"],
+        ["java", "-Djava.util.logging.config.file=/dev/null", "-XX:TieredStopAtLevel=1",
+         "--enable-native-access=ALL-UNNAMED", "--sun-misc-unsafe-memory-access=allow", "-cp", "@classpath"],
         "java",
     ),
     "node": (
