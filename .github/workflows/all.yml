@@ -16,6 +16,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: { fetch-depth: 0, filter: "blob:none" }
+      - run: rustup default 1.100
       - id: list
         shell: bash
         env:
@@ -34,10 +35,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
-        with: { go-version-file: tests/clients/tools/go.mod, cache: false }
-      - uses: mamba-org/setup-micromamba@v2
-        with: { micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none }
+      - uses: ./.github/actions/toolchains
       - id: rust
         run: echo "version=$(rustc -V | cut -d ' ' -f 2)" >> "$GITHUB_OUTPUT"
       - uses: actions/cache@v4
@@ -64,9 +62,10 @@ jobs:
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchains
       - run: test "$GITHUB_REF_NAME" = "v$(cargo pkgid | sed 's/.*[@#]//')"
       - run: sudo apt-get install -y debian-archive-keyring && release/make target/release-files
-      - run: sudo apt-get install -y cpio crun man-db python3-yaml qemu-user-static rpm skopeo
+      - run: sudo apt-get install -y cpio crun man-db qemu-user-static rpm skopeo && python3 -m pip install pyyaml
       - run: sudo -E env "PATH=$PATH" release/check target/release-files
       - uses: actions/upload-artifact@v4
         with: { name: release, path: target/release-files }
@@ -76,6 +75,7 @@ jobs:
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchains
       - run: CORED_MUTANTS_RECORD=1 cargo test --locked --workspace --test mutants -- --ignored --nocapture
       - uses: actions/upload-artifact@v4
         if: always()

@@ -27,6 +27,7 @@ jobs:
     timeout-minutes: 150
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchains
       - run: ${{ matrix.run }}
       - uses: actions/upload-artifact@v4
         if: failure() && matrix.name == 'fuzzing'
