@@ -52,9 +52,8 @@ impl Cache {
 
     /// Archives the dependencies of these profiles. A failure only slows the next run down.
     pub fn save(&self, profiles: &[&str]) {
-        const SCRIPT: &str = r#"cd target && [ -d "$1/deps" ] || exit 0
-            tar -cf "$2.$$" --format=posix --exclude='*cored*' \
-                "$1"/{.fingerprint,build,deps/lib*,deps/*.d} &&
+        const SCRIPT: &str = r#"cd target && [ -d "$1" ] || exit 0
+            tar -cf "$2.$$" --format=posix --exclude='*cored*' "$1/build" &&
             mv "$2.$$" "$2" || { rm -f "$2.$$"; exit 1; }"#;
         for profile in profiles {
             if let Err(error) =
