@@ -221,6 +221,17 @@ fn version_and_help_exit_successfully() {
     }
 }
 
+/// The heap keeps the options that it finds when it is created, and mimalloc prints them at that time.
+#[test]
+fn the_allocator_is_configured_before_it_starts() {
+    if common::is_other_server() {
+        return;
+    }
+    let mut command = Command::new(common::binary());
+    let (_, text) = Process::spawn(command.arg("--version").env("MIMALLOC_VERBOSE", "1")).end();
+    assert!(text.contains("option 'page_reclaim_on_free': -1"), "{text}");
+}
+
 #[test]
 fn invalid_flag_values_are_rejected() {
     for args in [
