@@ -6,6 +6,8 @@ use std::num::{IntErrorKind, ParseIntError};
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory as _};
+
 /// The characters that have a short escape, each with its letter.
 const ESCAPES: [(char, char); 9] = [
     ('"', '"'),
@@ -37,10 +39,10 @@ pub fn quoted(bytes: impl AsRef<[u8]>) -> String {
     out + "\""
 }
 
-/// Whether `quoted` prints `c` unescaped. Relies on `escape_debug`, which escapes unprintable
-/// characters. It also escapes a combining mark at the start of a string, hence the leading `a`.
+/// Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space.
 fn is_printable(c: char) -> bool {
-    matches!(c, '\'') || ['a', c].iter().collect::<String>().escape_debug().eq(['a', c])
+    let group = c.general_category_group();
+    c == ' ' || !matches!(group, GeneralCategoryGroup::Separator | GeneralCategoryGroup::Other)
 }
 
 /// Parses a double-quoted or backquoted literal at the start of `text`, skipping whitespace.
