@@ -81,6 +81,9 @@ class Balancer:
         def check():
             api.connection = None
             until(f"{api.host} is ready again", lambda: api.call("GET", "/readyz")[0] == 200)
+            # The thread that uses it must do its own handshake. Python leaves a failed TLS write in the thread's error
+            # queue, where it fails all later reads, and only a handshake clears it (CPython bug 148594).
+            api.connection = None
             self.ready.put(api)
 
         threading.Thread(target=check, daemon=True, name="a health check").start()
