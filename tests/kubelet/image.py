@@ -27,6 +27,8 @@ files = {f"/usr/local/bin/{os.path.basename(path)}": path for path in binaries.s
 command = [next(iter(files)), *arguments]
 linked = subprocess.check_output(["ldd", *files.values()], text=True)
 files |= {library: library for library in re.findall(r"(/\S+) \(0x", linked)}
+# Without it, the loader finds only the libraries in its standard directories.
+files["/etc/ld.so.cache"] = "/etc/ld.so.cache"
 
 layer = io.BytesIO()
 with tarfile.open(fileobj=layer, mode="w") as archive:

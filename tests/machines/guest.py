@@ -61,6 +61,8 @@ def build_initrd(kernel, binaries, path):
         libraries = subprocess.run(["ldd", program], capture_output=True, text=True).stdout
         for library in re.findall(r"(/\S+) \(0x", libraries):
             subprocess.run(["cp", "--dereference", "--parents", library, root], check=True)
+    # Without it, the loader finds only the libraries in its standard directories.
+    subprocess.run(["cp", "--parents", "/etc/ld.so.cache", root], check=True)
 
     added = []
 
