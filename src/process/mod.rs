@@ -1,6 +1,7 @@
 //! The process as the operating system sees it: its signals, limits and mounts, and how it restarts
 //! and exits.
 
+pub(crate) mod exit;
 pub mod limits;
 pub(crate) mod mounts;
 mod panic;
@@ -10,6 +11,7 @@ pub(crate) mod restart;
 pub(crate) mod signals;
 pub(crate) mod systemd;
 
+pub use exit::exit;
 pub use panic::exit_on_panic;
 
 /// Must be called once, before the process starts threads.
@@ -18,14 +20,4 @@ pub fn init() {
     signals::ignore_hangup();
     restart::restore_process_name();
     cored_net::runtime::prepare();
-}
-
-/// Flushes the log, and ends the process without running the exit handlers of C libraries.
-///
-/// A server does not wait for threads that may be blocked on the network, and those handlers free
-/// state that such a thread can still use. AWS-LC's handler frees its source of random numbers, and
-/// a thread that then begins its first TLS handshake aborts the process.
-pub fn exit(code: u8) -> ! {
-    crate::logging::finish();
-    signal_hook::low_level::exit(code.into())
 }

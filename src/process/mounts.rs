@@ -12,6 +12,7 @@ use cored_disk::data_dir::{DataDirectory, LOCK};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
+use super::exit::exit;
 use super::restart::restart_process;
 use super::signals;
 use crate::logging;
@@ -89,8 +90,7 @@ pub(crate) fn watch(config: &Config, data_dir: &DataDirectory) -> io::Result<()>
         }
         let error = format!("{changed} has been replaced");
         logging::fatal("exiting after a fatal error", &error, 1);
-        logging::finish();
-        signal_hook::low_level::exit(1)
+        exit(1)
     };
     thread::Builder::new().name("watch-mounts".into()).spawn(run).map(drop)
 }

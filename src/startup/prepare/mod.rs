@@ -16,6 +16,7 @@ use cored_frontend::StartupServer;
 use super::auth;
 use crate::failure::{Failure, system};
 use crate::logging;
+use crate::process::exit::exit;
 use crate::process::limits::{self, Machine};
 use crate::process::signals;
 use crate::shared::Event;
@@ -65,8 +66,7 @@ fn receive_signals() -> Result<Events, Failure> {
             return;
         }
         tracing::info!(signal, "received signal during startup; exiting immediately");
-        logging::finish();
-        signal_hook::low_level::exit(0)
+        exit(0)
     };
     signals::watch(receive).map_err(system("start the signal thread"))?;
     Ok(Events { has_started, received, sender })
