@@ -9,17 +9,26 @@
 //! *spare mappings*. All mappings have room for the largest block, and only the pages that a block
 //! covers are resident. Any spare therefore serves any request, and the one with the closest size
 //! saves the most.
+//!
+//! The mappings come from the kernel, which reuses their addresses. mimalloc could map a block
+//! separately too, but it places each mapping 256 MiB after the one before, and never frees the
+//! tables that describe those addresses. That leaks 4 KiB for each mapping, and up to 448 MiB.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, TryLockError};
 
-use mimalloc::sys::{mi_free, mi_malloc_aligned, mi_usable_size};
+use mimalloc::sys::mi_any_heap_contains;
 
 pub(super) const BYTES_MIN: usize = 80 << 10;
 pub(super) const BYTES_MAX: usize = 512 << 10;
 
-/// mimalloc maps a block with this alignment separately, and unmaps it when it is freed.
-pub(super) const ALIGN: usize = 128 << 10;
+/// A block starts at a page, and no kernel has smaller pages.
+const ALIGN: usize = 4 << 10;
+
+/// The unused bytes of a mapping before its block. mimalloc knows its own memory in units of 64 KiB,
+/// so without this gap, it could claim a block that directly follows one of its own mappings.
+const GAP_BYTES: usize = 128 << 10;
+const MAPPING_BYTES: usize = GAP_BYTES + BYTES_MAX;
 
 /// Up to this limit, large blocks are mapped separately. That costs system calls and page faults,
 /// and a larger member could exceed the kernel's default of 65,530 mappings.
@@ -93,11 +102,18 @@ pub(super) fn is_wanted(size: usize, align: usize) -> bool {
     size > BYTES_MIN && size <= BYTES_MAX && align <= ALIGN && IS_ON.load(Relaxed)
 }
 
-/// Allocates a block of a [wanted](is_wanted) size, whose content is undefined.
+/// Whether `block`, which has this size, is from [`alloc`]. The limit may have changed since the block
+/// was allocated, so its size alone does not tell.
+pub(super) fn owns(block: *mut u8, size: usize) -> bool {
+    // SAFETY: the function accepts any address.
+    size > BYTES_MIN && size <= BYTES_MAX && !unsafe { mi_any_heap_contains(block.cast()) }
+}
+
+/// Allocates a block of a [wanted](is_wanted) size, whose content is undefined. Returns null if the
+/// kernel has no memory.
 pub(super) fn alloc(size: usize) -> *mut u8 {
     let Some(spare) = with_spares(|spares| spares.take_closest(size)).flatten() else {
-        // SAFETY: the function accepts any size, and the alignment is a power of two.
-        return unsafe { mi_malloc_aligned(BYTES_MAX, ALIGN).cast() };
+        return map();
     };
     let block = std::ptr::with_exposed_provenance_mut::<u8>(spare.address);
     let end = size.next_multiple_of(rustix::param::page_size());
@@ -109,22 +125,17 @@ pub(super) fn alloc(size: usize) -> *mut u8 {
     block
 }
 
-/// Frees a block, or keeps it as a spare if it is from [`alloc`].
+/// Unmaps a block, or keeps it as a spare.
 ///
 /// # Safety
-/// `block` comes from mimalloc with this size, and is no longer used.
+/// `block` comes from [`alloc`] with this size, and is no longer used.
 pub(super) unsafe fn free(block: *mut u8, size: usize) {
-    // The limit may have changed since the block was allocated, so its size does not prove that it is
-    // from `alloc`. But any block with this alignment and room is as good.
-    // SAFETY: the caller guarantees that the block is valid.
-    let has_room =
-        block.addr().is_multiple_of(ALIGN) && unsafe { mi_usable_size(block.cast()) } >= BYTES_MAX;
     let spare = Spare { address: block.expose_provenance(), size };
-    if is_wanted(size, 1) && has_room && with_spares(|spares| spares.add(spare)) == Some(true) {
+    if IS_ON.load(Relaxed) && with_spares(|spares| spares.add(spare)) == Some(true) {
         return;
     }
     // SAFETY: the caller upholds the same contract.
-    unsafe { mi_free(block.cast()) }
+    unsafe { unmap(block) }
 }
 
 /// Returns the spares to the kernel.
@@ -133,7 +144,27 @@ pub fn release_spares() {
         return;
     };
     for spare in &spares.blocks[..spares.len] {
-        // SAFETY: the block comes from mimalloc, and only the list referred to it.
-        unsafe { mi_free(std::ptr::with_exposed_provenance_mut(spare.address)) }
+        // SAFETY: the block comes from `map`, and only the list referred to it.
+        unsafe { unmap(std::ptr::with_exposed_provenance_mut(spare.address)) }
     }
+}
+
+/// Returns the block in a new mapping, or null.
+fn map() -> *mut u8 {
+    let access = libc::PROT_READ | libc::PROT_WRITE;
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
+    // SAFETY: the kernel chooses an address that is not in use.
+    let mapping = unsafe { libc::mmap(std::ptr::null_mut(), MAPPING_BYTES, access, flags, -1, 0) };
+    if mapping == libc::MAP_FAILED {
+        return std::ptr::null_mut();
+    }
+    mapping.cast::<u8>().wrapping_add(GAP_BYTES)
+}
+
+/// # Safety
+/// `block` comes from [`map`], and is no longer used.
+unsafe fn unmap(block: *mut u8) {
+    // SAFETY: this is the whole mapping of the block. The call fails only if the process has too many
+    // mappings, which `SMALL_LIMIT_BYTES` prevents.
+    unsafe { libc::munmap(block.sub(GAP_BYTES).cast(), MAPPING_BYTES) };
 }

@@ -142,7 +142,7 @@ unsafe fn alloc_small(size: usize) -> *mut u8 {
 }
 
 /// # Safety
-/// `block` comes from mimalloc, and is no longer used.
+/// `block` comes from this allocator with this size, and is no longer used.
 #[inline(never)]
 unsafe fn free(block: *mut u8, size: usize) {
     if size > mapped::BYTES_MIN {
@@ -157,16 +157,19 @@ unsafe fn free(block: *mut u8, size: usize) {
 /// As for [`free`].
 #[inline(never)]
 unsafe fn free_large(block: *mut u8, size: usize) {
-    // SAFETY: the caller upholds the same contract.
-    live::add_then(-(size as isize), move || unsafe { mapped::free(block, size) });
+    // SAFETY: the caller upholds the same contract, and the block returns to where it came from.
+    live::add_then(-(size as isize), move || unsafe {
+        if mapped::owns(block, size) { mapped::free(block, size) } else { mi_free(block.cast()) }
+    });
 }
 
 /// mimalloc, with a count of the live bytes, and with separate mappings for the large blocks of a
 /// small member.
 pub struct Allocator;
 
-// SAFETY: all blocks come from mimalloc, which frees and resizes them in the same way however they
-// were allocated. Every block is aligned to at least a word.
+// SAFETY: a block comes from `mapped` or from mimalloc, and `mapped::owns` tells which. mimalloc frees
+// and resizes its blocks in the same way however they were allocated. Every block is aligned to at
+// least a word.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -200,7 +203,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        if !mapped::is_wanted(size, layout.align()) {
+        if !mapped::is_wanted(size, layout.align()) && !mapped::owns(block, layout.size()) {
             if size > UNCOUNTED_BYTES_MAX {
                 count(size);
             }
@@ -223,6 +226,7 @@ unsafe impl GlobalAlloc for Allocator {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::sync::Mutex;
 
     use super::*;
@@ -290,11 +294,57 @@ mod tests {
                 let zeroed = Allocator.alloc_zeroed(large);
                 assert!(std::slice::from_raw_parts(zeroed, size).iter().all(|byte| *byte == 0));
                 for block in [grown, zeroed, Allocator.alloc(large)] {
-                    assert!(!block.is_null() && block.addr() % mapped::ALIGN == 0);
+                    assert!(!block.is_null() && mapped::owns(block, size));
                     Allocator.dealloc(block, large);
                 }
             }
         }
+    }
+
+    #[test]
+    fn blocks_are_resized_and_freed_after_the_limit_has_changed() {
+        let _turn = TURN.lock();
+        let layout = |size| Layout::from_size_align(size, 1).expect("a valid layout");
+        let sizes = [1000, mapped::BYTES_MIN + 1, mapped::BYTES_MAX, 2 * mapped::BYTES_MAX];
+        for limits in [[128 << 20, u64::MAX], [u64::MAX, 128 << 20]] {
+            for (old, new) in sizes.into_iter().flat_map(|old| sizes.map(|new| (old, new))) {
+                set_limit(limits[0]);
+                // SAFETY: no size is zero, only initialized bytes are read, and each block is freed
+                // once, with its layout.
+                unsafe {
+                    let [resized, freed] = [(); 2].map(|()| Allocator.alloc(layout(old)));
+                    assert_eq!(mapped::owns(freed, old), mapped::is_wanted(old, 1));
+                    resized.write_bytes(7, old);
+                    set_limit(limits[1]);
+                    Allocator.dealloc(freed, layout(old));
+                    let resized = Allocator.realloc(resized, layout(old), new);
+                    assert_eq!(mapped::owns(resized, new), mapped::is_wanted(new, 1));
+                    let kept = std::slice::from_raw_parts(resized, old.min(new));
+                    assert!(kept.iter().all(|byte| *byte == 7), "{old} to {new}");
+                    Allocator.dealloc(resized, layout(new));
+                }
+            }
+        }
+    }
+
+    /// Whoever keeps tables by address, as mimalloc and the kernel do, would otherwise need ever more.
+    #[test]
+    fn new_mappings_reuse_the_addresses_of_freed_ones() {
+        let _turn = TURN.lock();
+        set_limit(128 << 20);
+        let layout = Layout::new::<[u8; mapped::BYTES_MAX]>();
+        let mut gibibytes = BTreeSet::new();
+        for _ in 0..1000 {
+            // SAFETY: the size is not zero, and the block is freed once, with its layout.
+            unsafe {
+                let block = Allocator.alloc(layout);
+                gibibytes.insert(block.addr() >> 30);
+                Allocator.dealloc(block, layout);
+            }
+            release_spares();
+        }
+        // The threads of other tests map and unmap memory too.
+        assert!(gibibytes.len() < 50, "the blocks were in {} different GiB", gibibytes.len());
     }
 
     #[test]
