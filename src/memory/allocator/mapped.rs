@@ -158,6 +158,9 @@ fn map() -> *mut u8 {
     if mapping == libc::MAP_FAILED {
         return std::ptr::null_mut();
     }
+    // The kernel merges adjacent mappings, and a huge page would make their unused parts resident.
+    // SAFETY: the advice changes no content. It fails on a kernel without huge pages.
+    unsafe { libc::madvise(mapping, MAPPING_BYTES, libc::MADV_NOHUGEPAGE) };
     mapping.cast::<u8>().wrapping_add(GAP_BYTES)
 }
 

@@ -227,7 +227,10 @@ unsafe impl GlobalAlloc for Allocator {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::path::Path;
     use std::sync::Mutex;
+
+    use procfs::process::{Process, VmFlags};
 
     use super::*;
 
@@ -345,6 +348,24 @@ mod tests {
         }
         // The threads of other tests map and unmap memory too.
         assert!(gibibytes.len() < 50, "the blocks were in {} different GiB", gibibytes.len());
+    }
+
+    #[test]
+    fn mappings_never_get_huge_pages() {
+        if !Path::new("/sys/kernel/mm/transparent_hugepage").exists() {
+            return;
+        }
+        let _turn = TURN.lock();
+        set_limit(128 << 20);
+        let layout = Layout::new::<[u8; mapped::BYTES_MAX]>();
+        // SAFETY: the size is not zero.
+        let block = unsafe { Allocator.alloc(layout) };
+        let maps = Process::myself().and_then(|it| it.smaps()).expect("the process has mappings");
+        let address = block.addr() as u64;
+        let map = maps.iter().find(|map| (map.address.0..map.address.1).contains(&address));
+        assert!(map.expect("the block is mapped").extension.vm_flags.contains(VmFlags::NH));
+        // SAFETY: the block is freed once, with its layout.
+        unsafe { Allocator.dealloc(block, layout) };
     }
 
     #[test]
