@@ -332,22 +332,25 @@ mod tests {
 
     /// Whoever keeps tables by address, as mimalloc and the kernel do, would otherwise need ever more.
     #[test]
-    fn new_mappings_reuse_the_addresses_of_freed_ones() {
+    fn large_blocks_reuse_the_addresses_of_freed_ones() {
         let _turn = TURN.lock();
         set_limit(128 << 20);
-        let layout = Layout::new::<[u8; mapped::BYTES_MAX]>();
-        let mut gibibytes = BTreeSet::new();
-        for _ in 0..1000 {
-            // SAFETY: the size is not zero, and the block is freed once, with its layout.
-            unsafe {
-                let block = Allocator.alloc(layout);
-                gibibytes.insert(block.addr() >> 30);
-                Allocator.dealloc(block, layout);
+        let layout = |size| Layout::from_size_align(size, 1).expect("a valid layout");
+        for size in [mapped::BYTES_MAX, 64 << 20] {
+            let mut gibibytes = BTreeSet::new();
+            for _ in 0..1000 {
+                // SAFETY: no size is zero, and the block is resized and freed with its layout.
+                unsafe {
+                    let block =
+                        Allocator.realloc(Allocator.alloc(layout(1000)), layout(1000), size);
+                    gibibytes.insert(block.addr() >> 30);
+                    Allocator.dealloc(block, layout(size));
+                }
+                release_spares();
             }
-            release_spares();
+            // The threads of other tests map and unmap memory too.
+            assert!(gibibytes.len() < 50, "{size} bytes: in {} different GiB", gibibytes.len());
         }
-        // The threads of other tests map and unmap memory too.
-        assert!(gibibytes.len() < 50, "the blocks were in {} different GiB", gibibytes.len());
     }
 
     #[test]

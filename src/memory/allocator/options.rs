@@ -4,10 +4,10 @@ use std::ffi::c_long;
 
 use mimalloc::sys::{
     mi_option_allow_thp, mi_option_arena_purge_immediate_size, mi_option_arena_purge_mult,
-    mi_option_page_reclaim_on_free, mi_option_set_default, mi_option_t,
+    mi_option_page_reclaim_on_free, mi_option_remap_threshold, mi_option_set_default, mi_option_t,
 };
 
-const OPTIONS: [(mi_option_t, c_long); 4] = [
+const OPTIONS: [(mi_option_t, c_long); 5] = [
     // A thread does not take back a full page when it frees a block in it. After a compaction, a core
     // would otherwise own nearly all pages with its versions. The next checkpoint frees the remaining
     // versions on another thread, and an idle owner never notices that these pages are empty. With
@@ -19,6 +19,9 @@ const OPTIONS: [(mi_option_t, c_long); 4] = [
     (mi_option_arena_purge_immediate_size, c_long::MAX),
     // Huge pages are allowed, but free ranges that are smaller than one are returned too.
     (mi_option_allow_thp, 1),
+    // A block that grows beyond 32 MiB would move to a mapping of its own. mimalloc gives each such
+    // mapping new addresses, and never frees the tables that describe them.
+    (mi_option_remap_threshold, 0),
 ];
 
 /// mimalloc's constructor creates its heap before `main` runs, and the heap keeps the options that it
