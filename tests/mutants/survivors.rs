@@ -186,6 +186,12 @@ pub const SURVIVORS: &[(&str, &str)] = &[
          not yet rewritten its checkpoint for the downgrade. \
          `a_member_of_the_older_release_waits_for_a_checkpoint_in_its_format` tests it.",
     ),
+    (
+        "a leader that is elected again remembers its void compaction",
+        "The state is rare: a leader must lose a compaction with its epoch, lead again without a \
+         restart, and then be asked for a compaction up to that revision. \
+         `a_compaction_that_is_lost_with_its_epoch_can_be_repeated` tests it.",
+    ),
 ];
 
 pub fn explanation(name: &str) -> Option<&'static str> {

@@ -76,6 +76,23 @@ fn an_event_above_the_watermark_that_is_in_flight_at_the_barrier_is_dropped() {
 }
 
 #[test]
+fn a_compaction_that_is_lost_with_its_epoch_can_be_repeated() {
+    let mut node = two();
+    node.put(0, "a", "1");
+    node.put(0, "a", "2");
+    let compact = || Request::Compact { revision: 3, physical: false };
+    node.engines[1].lose(LaneId(1));
+    node.turn_alone(1, Vec::new());
+    // Core 0 accepts this in its last turn, but does not propose it.
+    node.send(0, compact());
+    node.settle();
+    let old = pb::RangeRequest { revision: 2, ..everything() };
+    assert!(node.range(0, old.clone()).is_ok(), "the compaction is lost");
+    node.call(0, compact()).expect("the revision is not compacted yet");
+    assert!(node.range(0, old).is_err());
+}
+
+#[test]
 fn a_registration_that_spans_the_barrier_drops_events_above_the_watermark() {
     let mut node = two();
     node.engines[1].lose(LaneId(1));
