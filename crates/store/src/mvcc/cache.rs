@@ -9,21 +9,29 @@
 //! there is no memory for values.
 
 use std::fmt;
-use std::sync::Arc;
+use std::hash::BuildHasher;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use foldhash::fast::FixedState;
-use quick_cache::sync::{Cache, DefaultLifecycle};
-use quick_cache::{OptionsBuilder, Weighter};
+use quick_cache::Weighter;
+use quick_cache::sync::DefaultLifecycle;
+use quick_cache::unsync::Cache;
 
 use super::stored_value::{StoredValue, ValueId};
 use super::version::block_bytes;
 
-/// The memory of an entry apart from its value. It includes the entry's share of the list of
-/// recently evicted IDs, which S3-FIFO keeps.
+/// What an entry is charged for its share of a partition's tables. That is about twice what it needs,
+/// so the tables can be half empty before they must be rebuilt.
 const ENTRY_BYTES: u64 = 128;
 
-/// The cache is split into this many partitions, each with its own lock.
-const PARTITIONS: usize = 64;
+/// Tables up to this size are not worth rebuilding.
+const SMALL_TABLES_BYTES: u64 = 1 << 10;
+
+/// The cache is split into up to this many partitions, each with its own lock.
+const PARTITIONS_MAX: u64 = 64;
+
+/// A value must fit into one partition, so a small cache has fewer.
+const PARTITION_BYTES_MIN: u64 = 1 << 20;
 
 /// How many times a core tries to take a partition's lock before it treats the lookup as a miss.
 /// All attempts together take about as long as another thread holds the lock for an insertion.
@@ -34,49 +42,37 @@ const LOCK_ATTEMPTS: usize = 32;
 const HASHES_BYTES_MAX: u64 = 2 << 20;
 
 pub struct ValueCache {
-    values: BytesCache,
-    hashes: BytesCache,
-}
-
-type BytesCache = Cache<ValueId, Arc<[u8]>, Memory, FixedState>;
-
-#[derive(Clone)]
-struct Memory;
-
-impl Weighter<ValueId, Arc<[u8]>> for Memory {
-    fn weight(&self, _: &ValueId, value: &Arc<[u8]>) -> u64 {
-        ValueCache::entry_bytes(value.len() as u64)
-    }
-}
-
-fn bytes_cache(capacity_bytes: u64) -> BytesCache {
-    let mut options = OptionsBuilder::new();
-    // `quick_cache` uses fewer partitions if each would have under 32 entries. Estimating one
-    // entry per 32 KiB (`>> 15`) thus gives each partition about 1 MiB or more.
-    let entries = (capacity_bytes >> 15) as usize;
-    options.shards(PARTITIONS).estimated_items_capacity(entries);
-    let options = options.weight_capacity(capacity_bytes).build().expect("valid options");
-    let hasher = FixedState::default();
-    Cache::with_options(options, Memory, hasher, DefaultLifecycle::default())
+    values: Partitions,
+    hashes: Partitions,
 }
 
 impl ValueCache {
     pub fn new(capacity_bytes: u64) -> ValueCache {
-        ValueCache { values: bytes_cache(capacity_bytes), hashes: bytes_cache(HASHES_BYTES_MAX) }
+        let values = Partitions::new(capacity_bytes);
+        ValueCache { values, hashes: Partitions::new(HASHES_BYTES_MAX) }
     }
 
     pub fn capacity_bytes(&self) -> u64 {
-        self.values.capacity()
+        self.values.sum(|partition| partition.entries.capacity())
     }
 
     /// Evicts values if necessary. Waits for the partitions' locks.
     pub fn set_capacity(&self, bytes: u64) {
-        self.values.set_capacity(bytes);
+        let partition_bytes = bytes.div_ceil(self.values.0.len() as u64);
+        for partition in &self.values.0 {
+            change(partition, |entries| entries.set_capacity(partition_bytes));
+        }
     }
 
-    /// The memory that the values use. Waits for the partitions' locks.
+    /// How much of the capacity the values use. That is an upper bound for the memory that they and
+    /// the tables occupy. Waits for the partitions' locks.
     pub fn bytes(&self) -> u64 {
-        self.values.weight()
+        self.values.sum(|partition| partition.entries.weight())
+    }
+
+    /// What the values and the tables have allocated. Waits for the partitions' locks.
+    pub fn allocated_bytes(&self) -> u64 {
+        self.values.sum(Partition::allocated_bytes)
     }
 
     /// The memory of one cached value. The two words are the reference counts of its `Arc`.
@@ -88,9 +84,10 @@ impl ValueCache {
     /// thread that holds the lock may have been preempted.
     #[inline]
     pub(super) fn get(&self, id: ValueId) -> Option<Arc<[u8]>> {
+        let partition = self.values.of(id);
         for _ in 0..LOCK_ATTEMPTS {
-            match self.values.try_get(&id) {
-                Ok(found) => return found,
+            match partition.try_read() {
+                Ok(partition) => return partition.entries.get(&id).cloned(),
                 Err(_) => std::hint::spin_loop(),
             }
         }
@@ -99,7 +96,7 @@ impl ValueCache {
 
     /// A lookup that waits for the lock, and does not count as a use for the eviction policy.
     pub(super) fn peek(&self, value: &StoredValue) -> Option<Arc<[u8]>> {
-        self.values.peek(&value.id())
+        read(self.values.of(value.id())).entries.peek(&value.id()).cloned()
     }
 
     /// Does nothing if `bytes` exceed a partition's capacity.
@@ -109,7 +106,7 @@ impl ValueCache {
 
     /// The hashes of the extents of `value`. Waits for the lock.
     pub(super) fn hashes(&self, value: &StoredValue) -> Option<Arc<[u8]>> {
-        self.hashes.get(&value.id())
+        read(self.hashes.of(value.id())).entries.get(&value.id()).cloned()
     }
 
     pub(super) fn insert_hashes(&self, value: &StoredValue, hashes: Arc<[u8]>) {
@@ -117,12 +114,186 @@ impl ValueCache {
     }
 
     pub(super) fn remove(&self, value: &StoredValue) {
-        self.values.remove(&value.id());
+        self.values.remove(value.id());
     }
 }
 
 impl fmt::Debug for ValueCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ValueCache").field("capacity_bytes", &self.capacity_bytes()).finish()
+    }
+}
+
+/// Their number is a power of two. `quick_cache` has a partitioned cache too, but that cannot replace
+/// a partition, which is the only way to shrink its tables.
+struct Partitions(Box<[RwLock<Partition>]>);
+
+impl Partitions {
+    fn new(capacity_bytes: u64) -> Partitions {
+        let count = 1 << (capacity_bytes / PARTITION_BYTES_MIN).clamp(1, PARTITIONS_MAX).ilog2();
+        let partition = |_| RwLock::new(Partition::new(capacity_bytes.div_ceil(count)));
+        Partitions((0..count).map(partition).collect())
+    }
+
+    #[inline]
+    fn of(&self, id: ValueId) -> &RwLock<Partition> {
+        // A partition's hash table uses the lowest and the highest bits of the same hash.
+        let middle_bits = FixedState::default().hash_one(id) >> 32;
+        &self.0[middle_bits as usize & (self.0.len() - 1)]
+    }
+
+    fn sum(&self, measure: impl Fn(&Partition) -> u64) -> u64 {
+        self.0.iter().map(|partition| measure(&read(partition))).sum()
+    }
+
+    fn insert(&self, id: ValueId, bytes: Arc<[u8]>) {
+        // Freeing a large value can take a system call, so that happens after the lock is released.
+        let mut evicted = Default::default();
+        change(self.of(id), |entries| entries.insert_with_lifecycle(id, bytes, &mut evicted));
+    }
+
+    fn remove(&self, id: ValueId) {
+        change(self.of(id), |entries| entries.remove(&id));
+    }
+}
+
+fn read(partition: &RwLock<Partition>) -> RwLockReadGuard<'_, Partition> {
+    partition.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Every change goes through here, because even an insertion can evict most of the entries.
+fn change<T>(partition: &RwLock<Partition>, apply: impl FnOnce(&mut Entries) -> T) -> T {
+    let mut partition = partition.write().unwrap_or_else(PoisonError::into_inner);
+    let result = apply(&mut partition.entries);
+    if partition.has_oversized_tables() {
+        partition.rebuild();
+    }
+    partition.len_max = partition.len_max.max(partition.entries.len());
+    result
+}
+
+struct Partition {
+    entries: Entries,
+    /// The most entries that these tables have held.
+    len_max: usize,
+}
+
+type Entries = Cache<ValueId, Arc<[u8]>, Memory, FixedState, DefaultLifecycle<ValueId, Arc<[u8]>>>;
+
+struct Memory;
+
+impl Weighter<ValueId, Arc<[u8]>> for Memory {
+    fn weight(&self, _: &ValueId, value: &Arc<[u8]>) -> u64 {
+        ValueCache::entry_bytes(value.len() as u64)
+    }
+}
+
+impl Partition {
+    fn new(capacity_bytes: u64) -> Partition {
+        let hasher = FixedState::default();
+        let entries = Cache::with(capacity_bytes, Memory, hasher, DefaultLifecycle::default());
+        Partition { entries, len_max: 0 }
+    }
+
+    fn charged_table_bytes(&self) -> u64 {
+        self.entries.len() as u64 * ENTRY_BYTES
+    }
+
+    /// Whether the tables occupy more memory than the remaining entries are charged for.
+    fn has_oversized_tables(&self) -> bool {
+        self.entries.memory_used().total() as u64 > self.charged_table_bytes() + SMALL_TABLES_BYTES
+    }
+
+    /// Moves the entries to new tables, which forget how often each was read. About as many entries
+    /// have left as are moved, so the cost for each change is constant on average.
+    #[cold]
+    fn rebuild(&mut self) {
+        let mut old = std::mem::replace(self, Partition::new(self.entries.capacity()));
+        for (id, bytes) in old.entries.drain() {
+            self.entries.insert(id, bytes);
+        }
+    }
+
+    fn allocated_bytes(&self) -> u64 {
+        let tables = self.entries.memory_used();
+        // The entries are in a vector that doubles, and `quick_cache` reports only its length.
+        let slot_bytes = tables.entries.checked_div(self.len_max).unwrap_or(0);
+        let table_bytes =
+            slot_bytes * self.len_max.next_power_of_two() + tables.map + tables.ghosts;
+        self.entries.weight() - self.charged_table_bytes() + table_bytes as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+    use crate::mvcc::value::Place;
+    use crate::types::Revision;
+
+    const CAPACITY_BYTES: u64 = 4 << 20;
+
+    /// As many as fill the cache to three quarters.
+    const SMALL_VALUES: Range<i64> = 0..20_000;
+
+    fn id(revision: i64) -> ValueId {
+        let place = Place { segment: 0, offset: 0, len: 0, crc: 0 };
+        StoredValue { place, version: (Revision(revision), 0) }.id()
+    }
+
+    fn insert(cache: &ValueCache, revisions: Range<i64>, len: usize) {
+        for revision in revisions {
+            cache.values.insert(id(revision), vec![revision as u8; len].into());
+        }
+    }
+
+    fn with_small_values() -> ValueCache {
+        let cache = ValueCache::new(CAPACITY_BYTES);
+        insert(&cache, SMALL_VALUES, 16);
+        assert!(cache.allocated_bytes() > CAPACITY_BYTES / 4);
+        cache
+    }
+
+    #[track_caller]
+    fn assert_tables_are_paid_for(cache: &ValueCache) {
+        let used_bytes = cache.values.sum(|it| it.entries.memory_used().total() as u64);
+        let paid_bytes = cache.values.sum(|it| it.charged_table_bytes() + SMALL_TABLES_BYTES);
+        assert!(used_bytes <= paid_bytes, "the tables use {used_bytes} of {paid_bytes} bytes");
+    }
+
+    #[test]
+    fn a_cache_that_shrinks_frees_its_tables() {
+        let cache = with_small_values();
+        for capacity_bytes in (0..100).rev().map(|percent| CAPACITY_BYTES / 100 * percent) {
+            cache.set_capacity(capacity_bytes);
+            assert_tables_are_paid_for(&cache);
+        }
+        assert!(cache.allocated_bytes() < 8 << 10);
+    }
+
+    #[test]
+    fn large_values_that_displace_small_ones_free_their_tables() {
+        let cache = with_small_values();
+        for revision in 20_000..20_300 {
+            insert(&cache, revision..revision + 1, 64 << 10);
+            cache.get(id(revision));
+            assert_tables_are_paid_for(&cache);
+        }
+        assert!(cache.values.sum(|it| it.entries.len() as u64) < 1000);
+    }
+
+    #[test]
+    fn removing_most_values_frees_their_tables_and_keeps_the_others() {
+        let cache = with_small_values();
+        for revision in SMALL_VALUES.filter(|revision| revision % 10 != 0) {
+            cache.values.remove(id(revision));
+        }
+        assert_tables_are_paid_for(&cache);
+        assert_eq!(cache.capacity_bytes(), CAPACITY_BYTES);
+        for revision in SMALL_VALUES {
+            let expected = (revision % 10 == 0).then_some([revision as u8; 16]);
+            assert_eq!(cache.get(id(revision)).as_deref(), expected.as_ref().map(|it| &it[..]));
+        }
     }
 }
