@@ -1,7 +1,7 @@
 //! The process as the operating system sees it: its signals, limits and mounts, and how it restarts
 //! and exits.
 
-pub(crate) mod exit;
+mod exit;
 pub mod limits;
 pub(crate) mod mounts;
 mod panic;

@@ -16,7 +16,7 @@ use cored_frontend::StartupServer;
 use super::auth;
 use crate::failure::{Failure, system};
 use crate::logging;
-use crate::process::exit::exit;
+use crate::process::exit;
 use crate::process::limits::{self, Machine};
 use crate::process::signals;
 use crate::shared::Event;
