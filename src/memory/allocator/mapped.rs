@@ -97,20 +97,24 @@ pub(crate) fn set_limit(limit_bytes: u64) {
     SPARE_BYTES_MAX.store((limit_bytes.min(SMALL_LIMIT_BYTES) / SPARES_SHARE) as usize, Relaxed);
 }
 
+fn is_in_range(size: usize) -> bool {
+    size > BYTES_MIN && size <= BYTES_MAX
+}
+
 /// Whether a block with this size and alignment should come from [`alloc`].
 pub(super) fn is_wanted(size: usize, align: usize) -> bool {
-    size > BYTES_MIN && size <= BYTES_MAX && align <= ALIGN && IS_ON.load(Relaxed)
+    is_in_range(size) && align <= ALIGN && IS_ON.load(Relaxed)
 }
 
 /// Whether `block`, which has this size, is from [`alloc`]. The limit may have changed since the block
 /// was allocated, so its size alone does not tell.
 pub(super) fn owns(block: *mut u8, size: usize) -> bool {
     // SAFETY: the function accepts any address.
-    size > BYTES_MIN && size <= BYTES_MAX && !unsafe { mi_any_heap_contains(block.cast()) }
+    is_in_range(size) && !unsafe { mi_any_heap_contains(block.cast()) }
 }
 
 /// Allocates a block of a [wanted](is_wanted) size, whose content is undefined. Returns null if the
-/// kernel has no memory.
+/// kernel refuses another mapping.
 pub(super) fn alloc(size: usize) -> *mut u8 {
     let Some(spare) = with_spares(|spares| spares.take_closest(size)).flatten() else {
         return map();

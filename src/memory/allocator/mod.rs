@@ -116,7 +116,11 @@ fn count(size: usize) {
 fn alloc_counted(size: usize, align: usize) -> *mut u8 {
     count(size);
     if mapped::is_wanted(size, align) {
-        return note_live(mapped::alloc(size), size as isize);
+        let block = mapped::alloc(size);
+        // With a limit on the address space, mimalloc may still have room in what it has reserved.
+        if !block.is_null() {
+            return note_live(block, size as isize);
+        }
     }
     // SAFETY: the functions accept any size, and the alignment is a power of two.
     let block = unsafe {
@@ -330,7 +334,8 @@ mod tests {
         }
     }
 
-    /// Whoever keeps tables by address, as mimalloc and the kernel do, would otherwise need ever more.
+    /// mimalloc never frees its tables for addresses that it has used. If each large block had new
+    /// addresses, the process would leak 4 KiB for each.
     #[test]
     fn large_blocks_reuse_the_addresses_of_freed_ones() {
         let _turn = TURN.lock();
