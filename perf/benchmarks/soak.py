@@ -48,7 +48,9 @@ SERVER_FLAGS = {
 PASSWORD = "secret"
 # The permanent store grows by this many keys at a time, until it has its size. Its values are too large for the index.
 STORE_STEP_KEYS = 10_000
-STORE_SHAPE = f"--keys {STORE_STEP_KEYS} --val-size 160"
+# A cached value of this size fills its block exactly. The live heap does not count a block's padding, and the cache does, so
+# with any other size, their difference would grow whenever the cache shrinks.
+STORE_SHAPE = f"--keys {STORE_STEP_KEYS} --val-size 176"
 # Only a cluster that is stuck takes this long for a step.
 TIMEOUT_S = 300
 REQUEST_TIMEOUT_S = 30
