@@ -12,7 +12,7 @@
 //! wakes the thread whenever a part of the free memory is gone.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -64,6 +64,7 @@ struct Published {
     latest: Mutex<Sample>,
     /// Whether the engine has an outdated state.
     has_changed: AtomicBool,
+    cache_occupied_bytes: AtomicU64,
 }
 
 /// One measurement, and what follows from it.
@@ -138,6 +139,11 @@ impl MemoryGauge {
         *self.0.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The memory of the value cache. A core must not ask the cache itself, which waits for its locks.
+    pub(crate) fn cache_occupied_bytes(&self) -> u64 {
+        self.0.cache_occupied_bytes.load(SeqCst)
+    }
+
     /// Returns the engine's budgets if they have changed since the last call.
     pub(crate) fn take_change(&self) -> Option<Memory> {
         if !self.0.has_changed.load(SeqCst) {
@@ -190,14 +196,18 @@ impl Governor {
         allocator::release_free_memory();
         let meter = MemoryMeter::open();
         let sample = Sample::new(meter.measure(), config.cores, cache.bytes(), false);
-        let latest = Mutex::new(Sample { is_short: false, ..sample });
+        let published = Published {
+            latest: Mutex::new(Sample { is_short: false, ..sample }),
+            has_changed: AtomicBool::new(true),
+            cache_occupied_bytes: AtomicU64::new(cache.occupied_bytes()),
+        };
         let governor = Governor {
             meter,
             clock: Clock::start(),
             cores: config.cores,
             cache: Arc::clone(cache),
             cache_bytes_max: config.value_cache_bytes.unwrap_or(u64::MAX),
-            gauge: MemoryGauge(Arc::new(Published { latest, has_changed: AtomicBool::new(true) })),
+            gauge: MemoryGauge(Arc::new(published)),
             relieved_ms: None,
             lent_bytes: 0,
         };
@@ -303,6 +313,7 @@ impl Governor {
 
     /// Returns whether the engine must be told.
     fn publish(&self, sample: Sample) -> bool {
+        self.gauge.0.cache_occupied_bytes.store(self.cache.occupied_bytes(), SeqCst);
         let mut latest = self.gauge.0.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut *latest, sample);
         drop(latest);

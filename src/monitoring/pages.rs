@@ -64,9 +64,7 @@ fn storage_use(shared: &Shared) -> StorageUse {
         is_memory_full: shared.order.usage().memory.is_full(),
         segment_bytes,
         garbage_bytes: segment_bytes.saturating_sub(live_bytes),
-        cache_bytes: checkpoint
-            .as_ref()
-            .map_or(0, |checkpoint| checkpoint.cache().allocated_bytes()),
+        cache_bytes: shared.memory.cache_occupied_bytes(),
     }
 }
 

@@ -53,26 +53,26 @@ impl ValueCache {
     }
 
     pub fn capacity_bytes(&self) -> u64 {
-        self.values.sum(|partition| partition.entries.capacity())
+        self.values.sum(Partition::capacity)
     }
 
     /// Evicts values if necessary. Waits for the partitions' locks.
     pub fn set_capacity(&self, bytes: u64) {
         let partition_bytes = bytes.div_ceil(self.values.0.len() as u64);
         for partition in &self.values.0 {
-            change(partition, |entries| entries.set_capacity(partition_bytes));
+            change(partition, |partition| partition.set_capacity(partition_bytes));
         }
     }
 
-    /// How much of the capacity the values use. That is an upper bound for the memory that they and
-    /// the tables occupy. Waits for the partitions' locks.
+    /// How much of the capacity the values use. Waits for the partitions' locks.
     pub fn bytes(&self) -> u64 {
-        self.values.sum(|partition| partition.entries.weight())
+        self.values.sum(Partition::weight)
     }
 
-    /// What the values and the tables have allocated. Waits for the partitions' locks.
-    pub fn allocated_bytes(&self) -> u64 {
-        self.values.sum(Partition::allocated_bytes)
+    /// The memory that the values and the tables occupy. That is less than [`Self::bytes`] unless the
+    /// tables are half empty. Waits for the partitions' locks.
+    pub fn occupied_bytes(&self) -> u64 {
+        self.values.sum(|it| it.weight() - charged_table_bytes(it) + table_bytes(it))
     }
 
     /// The memory of one cached value. The two words are the reference counts of its `Arc`.
@@ -87,7 +87,7 @@ impl ValueCache {
         let partition = self.values.of(id);
         for _ in 0..LOCK_ATTEMPTS {
             match partition.try_read() {
-                Ok(partition) => return partition.entries.get(&id).cloned(),
+                Ok(partition) => return partition.get(&id).cloned(),
                 Err(_) => std::hint::spin_loop(),
             }
         }
@@ -96,7 +96,7 @@ impl ValueCache {
 
     /// A lookup that waits for the lock, and does not count as a use for the eviction policy.
     pub(super) fn peek(&self, value: &StoredValue) -> Option<Arc<[u8]>> {
-        read(self.values.of(value.id())).entries.peek(&value.id()).cloned()
+        read(self.values.of(value.id())).peek(&value.id()).cloned()
     }
 
     /// Does nothing if `bytes` exceed a partition's capacity.
@@ -106,7 +106,7 @@ impl ValueCache {
 
     /// The hashes of the extents of `value`. Waits for the lock.
     pub(super) fn hashes(&self, value: &StoredValue) -> Option<Arc<[u8]>> {
-        read(self.hashes.of(value.id())).entries.get(&value.id()).cloned()
+        read(self.hashes.of(value.id())).get(&value.id()).cloned()
     }
 
     pub(super) fn insert_hashes(&self, value: &StoredValue, hashes: Arc<[u8]>) {
@@ -128,10 +128,21 @@ impl fmt::Debug for ValueCache {
 /// a partition, which is the only way to shrink its tables.
 struct Partitions(Box<[RwLock<Partition>]>);
 
+type Partition =
+    Cache<ValueId, Arc<[u8]>, Memory, FixedState, DefaultLifecycle<ValueId, Arc<[u8]>>>;
+
+struct Memory;
+
+impl Weighter<ValueId, Arc<[u8]>> for Memory {
+    fn weight(&self, _: &ValueId, value: &Arc<[u8]>) -> u64 {
+        ValueCache::entry_bytes(value.len() as u64)
+    }
+}
+
 impl Partitions {
     fn new(capacity_bytes: u64) -> Partitions {
         let count = 1 << (capacity_bytes / PARTITION_BYTES_MIN).clamp(1, PARTITIONS_MAX).ilog2();
-        let partition = |_| RwLock::new(Partition::new(capacity_bytes.div_ceil(count)));
+        let partition = |_| RwLock::new(empty_partition(capacity_bytes.div_ceil(count)));
         Partitions((0..count).map(partition).collect())
     }
 
@@ -149,79 +160,52 @@ impl Partitions {
     fn insert(&self, id: ValueId, bytes: Arc<[u8]>) {
         // Freeing a large value can take a system call, so that happens after the lock is released.
         let mut evicted = Default::default();
-        change(self.of(id), |entries| entries.insert_with_lifecycle(id, bytes, &mut evicted));
+        change(self.of(id), |partition| partition.insert_with_lifecycle(id, bytes, &mut evicted));
     }
 
     fn remove(&self, id: ValueId) {
-        change(self.of(id), |entries| entries.remove(&id));
+        change(self.of(id), |partition| partition.remove(&id));
     }
+}
+
+fn empty_partition(capacity_bytes: u64) -> Partition {
+    Cache::with(capacity_bytes, Memory, FixedState::default(), DefaultLifecycle::default())
 }
 
 fn read(partition: &RwLock<Partition>) -> RwLockReadGuard<'_, Partition> {
     partition.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Every change goes through here, because even an insertion can evict most of the entries.
-fn change<T>(partition: &RwLock<Partition>, apply: impl FnOnce(&mut Entries) -> T) -> T {
+/// Applies a change, and shrinks the tables if they now occupy more than the remaining entries are
+/// charged. Every change goes through here, because even an insertion can evict most of the entries.
+fn change<T>(partition: &RwLock<Partition>, apply: impl FnOnce(&mut Partition) -> T) -> T {
     let mut partition = partition.write().unwrap_or_else(PoisonError::into_inner);
-    let result = apply(&mut partition.entries);
-    if partition.has_oversized_tables() {
-        partition.rebuild();
+    let result = apply(&mut partition);
+    if table_bytes(&partition) > charged_table_bytes(&partition) + SMALL_TABLES_BYTES {
+        rebuild(&mut partition);
     }
-    partition.len_max = partition.len_max.max(partition.entries.len());
     result
 }
 
-struct Partition {
-    entries: Entries,
-    /// The most entries that these tables have held.
-    len_max: usize,
+/// Without the slots that were never used, which are at most a fifth of all.
+fn table_bytes(partition: &Partition) -> u64 {
+    partition.memory_used().total() as u64
 }
 
-type Entries = Cache<ValueId, Arc<[u8]>, Memory, FixedState, DefaultLifecycle<ValueId, Arc<[u8]>>>;
-
-struct Memory;
-
-impl Weighter<ValueId, Arc<[u8]>> for Memory {
-    fn weight(&self, _: &ValueId, value: &Arc<[u8]>) -> u64 {
-        ValueCache::entry_bytes(value.len() as u64)
-    }
+fn charged_table_bytes(partition: &Partition) -> u64 {
+    partition.len() as u64 * ENTRY_BYTES
 }
 
-impl Partition {
-    fn new(capacity_bytes: u64) -> Partition {
-        let hasher = FixedState::default();
-        let entries = Cache::with(capacity_bytes, Memory, hasher, DefaultLifecycle::default());
-        Partition { entries, len_max: 0 }
+/// Moves the entries to new tables, which forget how often each was read. About as many entries have
+/// left as are moved, so the cost for each change is constant on average.
+#[cold]
+fn rebuild(partition: &mut Partition) {
+    let mut rebuilt = empty_partition(partition.capacity());
+    rebuilt.reserve(partition.len());
+    for (id, bytes) in partition.drain() {
+        rebuilt.insert(id, bytes);
     }
-
-    fn charged_table_bytes(&self) -> u64 {
-        self.entries.len() as u64 * ENTRY_BYTES
-    }
-
-    /// Whether the tables occupy more memory than the remaining entries are charged for.
-    fn has_oversized_tables(&self) -> bool {
-        self.entries.memory_used().total() as u64 > self.charged_table_bytes() + SMALL_TABLES_BYTES
-    }
-
-    /// Moves the entries to new tables, which forget how often each was read. About as many entries
-    /// have left as are moved, so the cost for each change is constant on average.
-    #[cold]
-    fn rebuild(&mut self) {
-        let mut old = std::mem::replace(self, Partition::new(self.entries.capacity()));
-        for (id, bytes) in old.entries.drain() {
-            self.entries.insert(id, bytes);
-        }
-    }
-
-    fn allocated_bytes(&self) -> u64 {
-        let tables = self.entries.memory_used();
-        // The entries are in a vector that doubles, and `quick_cache` reports only its length.
-        let slot_bytes = tables.entries.checked_div(self.len_max).unwrap_or(0);
-        let table_bytes =
-            slot_bytes * self.len_max.next_power_of_two() + tables.map + tables.ghosts;
-        self.entries.weight() - self.charged_table_bytes() + table_bytes as u64
-    }
+    *partition = rebuilt;
 }
 
 #[cfg(test)]
@@ -251,14 +235,14 @@ mod tests {
     fn with_small_values() -> ValueCache {
         let cache = ValueCache::new(CAPACITY_BYTES);
         insert(&cache, SMALL_VALUES, 16);
-        assert!(cache.allocated_bytes() > CAPACITY_BYTES / 4);
+        assert!(cache.occupied_bytes() > CAPACITY_BYTES / 4);
         cache
     }
 
     #[track_caller]
     fn assert_tables_are_paid_for(cache: &ValueCache) {
-        let used_bytes = cache.values.sum(|it| it.entries.memory_used().total() as u64);
-        let paid_bytes = cache.values.sum(|it| it.charged_table_bytes() + SMALL_TABLES_BYTES);
+        let used_bytes = cache.values.sum(table_bytes);
+        let paid_bytes = cache.values.sum(|it| charged_table_bytes(it) + SMALL_TABLES_BYTES);
         assert!(used_bytes <= paid_bytes, "the tables use {used_bytes} of {paid_bytes} bytes");
     }
 
@@ -269,7 +253,7 @@ mod tests {
             cache.set_capacity(capacity_bytes);
             assert_tables_are_paid_for(&cache);
         }
-        assert!(cache.allocated_bytes() < 8 << 10);
+        assert!(cache.occupied_bytes() < 8 << 10);
     }
 
     #[test]
@@ -280,7 +264,7 @@ mod tests {
             cache.get(id(revision));
             assert_tables_are_paid_for(&cache);
         }
-        assert!(cache.values.sum(|it| it.entries.len() as u64) < 1000);
+        assert!(cache.values.sum(|it| it.len() as u64) < 1000);
     }
 
     #[test]
