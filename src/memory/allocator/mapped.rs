@@ -114,7 +114,7 @@ pub(super) fn owns(block: *mut u8, size: usize) -> bool {
 }
 
 /// Allocates a block of a [wanted](is_wanted) size, whose content is undefined. Returns null if the
-/// kernel refuses another mapping.
+/// kernel rejects another mapping.
 pub(super) fn alloc(size: usize) -> *mut u8 {
     let Some(spare) = with_spares(|spares| spares.take_closest(size)).flatten() else {
         return map();
