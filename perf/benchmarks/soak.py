@@ -275,7 +275,9 @@ class Soak(TlsServers):
 
     def fill_store(self, percent):
         while self.index_percent() < percent:
-            self.generate(f"fill --clients 4 {STORE_SHAPE}", self.store_prefix(self.store_keys))
+            # A key's first overwrite adds 16 bytes to the index. During the churn, that would look like a leak for hours.
+            for _ in range(2):
+                self.generate(f"fill --clients 4 {STORE_SHAPE}", self.store_prefix(self.store_keys))
             self.store_keys += STORE_STEP_KEYS
             # Keys enter the index with a checkpoint.
             self.checkpoint(LEADER)
