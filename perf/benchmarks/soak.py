@@ -49,7 +49,7 @@ PASSWORD = "secret"
 # The permanent store grows by this many keys at a time, until it has its size. Its values are too large for the index.
 STORE_STEP_KEYS = 10_000
 # A cached value of this size fills its block exactly. The live heap does not count a block's padding, and the cache does, so
-# with any other size, their difference would grow whenever the cache shrinks.
+# with padding, their difference would grow whenever the cache shrinks.
 STORE_SHAPE = f"--keys {STORE_STEP_KEYS} --val-size 176"
 # Only a cluster that is stuck takes this long for a step.
 TIMEOUT_S = 300
@@ -279,6 +279,8 @@ class Soak(TlsServers):
             for _ in range(2):
                 self.generate(f"fill --clients 4 {STORE_SHAPE}", self.store_prefix(self.store_keys))
             self.store_keys += STORE_STEP_KEYS
+            # The first versions would count toward `percent`, although the churn removes them.
+            self.retry("a compaction", self.compact_history)
             # Keys enter the index with a checkpoint.
             self.checkpoint(LEADER)
 
@@ -470,10 +472,14 @@ class Soak(TlsServers):
             for name in set(client.call(f"auth/{kind}/list")[f"{kind}s"]) - {"root"}:
                 client.call(f"auth/{kind}/delete", **{field: name})
         client.call("kv/deleterange", **prefix("k/"))
+        Soak.compact_history(client)
+        return not leases
+
+    @staticmethod
+    def compact_history(client):
         # A compaction keeps the tombstones of its own revision.
         revision = client.call("kv/put", key=b64("x"))["header"]["revision"]
-        client.call("kv/compaction", revision=revision, physical=True)
-        return not leases
+        return client.call("kv/compaction", revision=revision, physical=True)
 
     def measure(self):
         found = {}
