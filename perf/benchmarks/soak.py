@@ -7,8 +7,9 @@ through the whole run, and the third is replaced again and again. The run fails 
 Each member has a memory limit, and a permanent store whose index fills half of its budget. Those keys are overwritten at
 random and never deleted, so checkpoints keep writing deltas and cleaning values, and each new member has to copy them.
 
-The log of slow requests covers an hour, and takes a few MiB when it is full. So only the samples after the first hour are
-compared. A shorter run cannot tell whether a growing heap is a leak.
+The log of slow requests grows until it holds 360 intervals of ten seconds, and then takes a few MiB. An idle interval gets no
+entry, so that takes an hour of churn, and longer on the clock. Only the samples after that are compared. A shorter run cannot
+tell whether a growing heap is a leak.
 
 Requests fail during elections, and on a busy machine. Only those that succeed are counted.
 """
@@ -55,7 +56,9 @@ STORE_SHAPE = f"--keys {STORE_STEP_KEYS} --val-size 176"
 TIMEOUT_S = 300
 REQUEST_TIMEOUT_S = 30
 SETTLE_INTERVAL_S = 1.5
-WARM_UP_S = 3600
+# As in crates/metrics/src/slow_requests.rs.
+SLOW_LOG_INTERVAL_S = 10
+SLOW_LOG_INTERVALS = 360
 # These threads are started on demand, up to a limit, so their number shows only the largest burst so far.
 THREAD_POOLS = ("read-values", "iou-wrk")
 
@@ -63,6 +66,8 @@ Resource = collections.namedtuple("Resource", "label slack")
 # The slack is what a resource may gain without a leak: tables and pools keep the size of the largest burst so far.
 RESOURCES = {
     "heap": Resource("Live heap (KiB)", 256),
+    # This is a part of the live heap.
+    "index": Resource("Index (KiB)", 256),
     "resident": Resource("Resident memory (KiB)", 16 << 10),
     "disk": Resource("Disk (KiB)", 64 << 10),
     "files": Resource("Open files", 2),
@@ -70,7 +75,7 @@ RESOURCES = {
     "series": Resource("Metric series", 0),
 }
 
-Sample = collections.namedtuple("Sample", "at_s churn members")
+Sample = collections.namedtuple("Sample", "at_s is_warm churn members")
 
 
 def add_flags(parser):
@@ -110,7 +115,7 @@ def run(options, report):
 
 def compare(samples, report):
     """Compares the last third of the samples after the warm-up with the first third."""
-    warm = [sample for sample in samples if sample.at_s >= WARM_UP_S]
+    warm = [sample for sample in samples if sample.is_warm]
     is_warm = len(warm) >= 3
     compared = warm if is_warm else samples[len(samples) // 4 :]
     count = len(compared) // 3
@@ -158,6 +163,10 @@ class Rejected(Exception):
 
 
 FAILURES = (Rejected, OSError, http.client.HTTPException)
+
+
+def slow_log_interval():
+    return int(time.time()) // SLOW_LOG_INTERVAL_S
 
 
 def loopback_address():
@@ -217,6 +226,8 @@ class Soak(TlsServers):
         self.lock = threading.Lock()
         self.counts = collections.Counter()
         self.started_s = time.monotonic()
+        # The intervals of the log of slow requests in which there was churn.
+        self.busy_intervals = set()
         self.failures = 0
         self.store_keys = 0
         self.numbers = itertools.count()
@@ -294,6 +305,7 @@ class Soak(TlsServers):
     def churn(self, seconds):
         """Repeats each kind of churn in a thread of its own, at least once."""
         end = time.monotonic() + seconds
+        first_interval = slow_log_interval()
 
         def repeat(step):
             while True:
@@ -311,6 +323,7 @@ class Soak(TlsServers):
         ]  # fmt: skip
         with concurrent.futures.ThreadPoolExecutor(len(steps)) as pool:
             list(pool.map(repeat, steps))
+        self.busy_intervals.update(range(first_interval, slow_log_interval() + 1))
 
     def generate(self, flags, key_prefix=None):
         """Runs cored-loadgen on new connections, and returns its result. Without `key_prefix`, it uses new keys."""
@@ -460,7 +473,8 @@ class Soak(TlsServers):
             before, now = lowest, self.measure()
             lowest = {name: {resource: min(before[name][resource], now[name][resource]) for resource in RESOURCES} for name in now}
             if all(lowest[name][it] == before[name][it] for name in now for it in ("heap", "files", "threads", "series")):
-                return Sample(time.monotonic() - self.started_s, self.counts.copy(), lowest)
+                is_warm = len(self.busy_intervals) >= SLOW_LOG_INTERVALS
+                return Sample(time.monotonic() - self.started_s, is_warm, self.counts.copy(), lowest)
 
     @staticmethod
     def delete_data(client):
@@ -490,6 +504,7 @@ class Soak(TlsServers):
             series = dict(line.rsplit(" ", 1) for line in lines if not line.startswith("#"))
             found[name] = {
                 "heap": int(float(series["cored_heap_live_bytes"]) - float(series["cored_value_cache_bytes"])) >> 10,
+                "index": int(float(series["cored_index_bytes"])) >> 10,
                 "resident": int(memory_mib(pid)["rss_mib"] * 1024),
                 "disk": int(disk_mib(self.data_dir(member)) * 1024),
                 "files": len(os.listdir(f"/proc/{pid}/fd")),
