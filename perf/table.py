@@ -45,11 +45,15 @@ class Report:
     def find(self, pattern):
         return re.search(pattern, self.text)[1]
 
-    def source(self):
-        """What was measured on which processor, as a link from docs/ to the report. Earlier reports name no release."""
+    def build(self):
+        """What was measured on which processor. Earlier reports name no release."""
         release, commit = re.search(r"(?m)^- cored: (?:(.*), )?(commit \w+(?: with changes)?)", self.text).groups()
         processor = self.find(r"(?m)^- \d+ CPUs \((.*?)\) and ").replace("(R)", "").replace(" Processor", "")
-        return f"[{release or 'before 0.7.0'}, {commit}, {processor}](../{self.path})"
+        return f"{release or 'before 0.7.0'}, {commit}, {processor}"
+
+    def source(self):
+        """A link from docs/ to the report."""
+        return f"[{self.build()}](../{self.path})"
 
     def is_cut_off(self, server):
         """Whether a warm-up of this server was stopped before the steady state."""
@@ -113,6 +117,9 @@ class Steady(Report):
     def memory(self, row):
         return self.stores[row].split(", ")[2]
 
+    def value_bytes(self):
+        return self.find(r"and values (\d+)")
+
 
 def pause(event):
     """The slowest put of etcd and cored during the event."""
@@ -120,21 +127,31 @@ def pause(event):
     return [slowest(row[f"{server}: put"]) for server in SERVERS]
 
 
+def readme_store(steady):
+    """The store and the memory of every figure in the README. Its figures must also share their commit and their machine."""
+    pauses = Report("pauses")
+    keys = steady.keys("three")
+    memory = steady.memory("three")
+    assert pauses.build() == steady.build(), "steady and pauses must measure the same commit on the same machine"
+    assert f"hold {keys}" in pauses.text and f"has {memory}" in pauses.text, "steady and pauses must have the same store"
+    return f"{keys} with values of {steady.value_bytes()} bytes", memory
+
+
 def headline_lines():
     steady = Steady()
+    store, memory = readme_store(steady)
     writes = steady.figures("three", "writes per second")
-    outage = Report("cluster").pair("Three members", "leader killed: ms")
+    outage = steady.pair("failover", "leader killed: ms")
     defragmentation = pause("Defragmentation")
-    keys = Report("pauses").find(r"hold ([0-9,]+) keys")
     return [
-        f"Against etcd {steady.find(r'etcd Version: ([0-9.]+)')}, with three members and their clients sharing "
-        f"{steady.find(r'(?m)^- ([0-9]+) CPUs')} CPUs and a disk ([all conditions](docs/measurements.md)):",
+        f"Against etcd {steady.find(r'etcd Version: ([0-9.]+)')} in the steady state, with three members that hold {store}. "
+        f"Each cored member has {memory} of memory, and etcd as much as it takes. All share "
+        f"{steady.find(r'(?m)^- ([0-9]+) CPUs')} CPUs and a disk with their clients ([all conditions](docs/measurements.md)):",
         "",
-        f"- **{rounded(writes[1])} sustained writes per second** instead of {rounded(writes[0])}, with 1,000 clients and "
-        f"{steady.keys('three')}.",
+        f"- **{rounded(writes[1])} sustained writes per second** instead of {rounded(writes[0])}, with 1,000 clients.",
         f"- **Failover in {rounded(outage[1])} ms** instead of {rounded(outage[0])}, after `kill -9` of the leader.",
         f"- **{rounded(defragmentation[1])} ms for the slowest write during a defragmentation** instead of "
-        f"{rounded(defragmentation[0])}, with {keys} keys.",
+        f"{rounded(defragmentation[0])}.",
         "",
         f"![Sustained writes per second of cored and etcd]({WRITES_PICTURE})",
     ]
@@ -142,14 +159,14 @@ def headline_lines():
 
 def short_table_lines():
     steady = Steady()
-    cluster = Report("cluster")
+    store, memory = readme_store(steady)
     return [
-        table_row("Three members", *SERVERS),
+        table_row(f"Three members, {store}", "etcd, no memory limit", f"cored in {memory}"),
         "|---|---:|---:|",
         compare("CPU per sustained write (µs)", steady.figures("three", "CPU per write (µs)")),
-        compare(f"Peak memory (MiB; cored limited to {steady.memory('three').split()[0]})", steady.figures("three", "peak memory (MiB)")),
+        compare("Peak memory (MiB)", steady.figures("three", "peak memory (MiB)")),
         compare("Restart after `kill -9` (s)", steady.figures("three", "restart (s)")),
-        compare("Failover from a frozen leader (ms)", cluster.pair("Three members", "leader frozen: ms")),
+        compare("Failover from a frozen leader (ms)", steady.pair("failover", "leader frozen: ms")),
         compare("Slowest write while a follower restarts (ms)", pause("follower is killed")),
     ]
 
@@ -159,7 +176,7 @@ def writes_picture():
     rows = {"small": "1 member", "large": "1 member", "full": "1 member", "three": "3 members"}
     labels = [f"{members}, {steady.keys(row)}" for row, members in rows.items()]
     pairs = [[value(rounded(figure)) for figure in steady.figures(row, "writes per second")[::-1]] for row in rows]
-    title = f"Sustained writes per second: 1,000 clients, values of {steady.find(r'and values ([0-9]+)')} bytes"
+    title = f"Sustained writes per second: 1,000 clients, values of {steady.value_bytes()} bytes"
     title += f", cored limited to {steady.memory('full')}"
     return bar_chart(title, SERVERS[::-1], labels, pairs)
 
@@ -174,6 +191,20 @@ def steady_lines():
         table_row(f"Keys, distribution and cored's memory ({steady.source()})", *STEADY_COLUMNS),
         "|---|" + "---:|" * len(STEADY_COLUMNS),
         *(table_row(store, *(cells(row, *column) for column in STEADY_COLUMNS.items())) for row, store in steady.stores.items()),
+    ]
+
+
+def failover_lines():
+    steady = Steady()
+    outage = lambda event: [steady.pair("failover", f"leader {event}: {figure}") for figure in ("ms", "worst")]
+    return [
+        steady.find(r"(?m)^These are the members of the row .*? stopped\. (.*)$") + " Each cell is **median / worst**.",
+        "",
+        table_row(f"Outage in ms: {steady.stores['three']} ({steady.source()})", *SERVERS),
+        "|---|---:|---:|",
+        compare("The leader is killed", *outage("killed")),
+        compare("It is frozen, like a lost machine", *outage("frozen")),
+        compare("It is shut down", *outage("shut down")),
     ]
 
 
@@ -205,6 +236,8 @@ def all_figures(rival):
     for row, store in steady.stores.items():
         for column, best in (STEADY_COLUMNS | CORED_COLUMNS).items():
             yield f"Sustained writes, {store}: {column}", steady.figures(row, column, servers), best
+    for row in steady.rows("failover"):
+        yield f"Failover, {row['failover']}", [value(row.get(server, MISSING)) for server in servers], min
     cluster = Report("cluster")
     for size in "One member", "Three members":
         for row in cluster.rows(size):
@@ -240,14 +273,15 @@ def loss_lines(rival):
 
 
 def regression_lines():
-    baselines = []
+    baselines = {}
     is_cut_off = False
     for name in COMPARED:
         report = Report(name)
         if release := re.search(r"(?m)^- baseline: cored ([\d.]+)", report.text):
-            baselines.append(f"{release[1]} in [`{name}`](../{report.path})")
+            baselines.setdefault(release[1], []).append(f"[`{name}`](../{report.path})")
         is_cut_off |= report.is_cut_off("baseline")
-    text = f"The baseline is cored {', '.join(baselines)}." if baselines else "No report has a baseline."
+    sentences = [f"The baseline is cored {release} in {', '.join(links)}." for release, links in baselines.items()]
+    text = " ".join(sentences) or "No report has a baseline."
     if is_cut_off:
         text += " Some of its warm-ups were cut off, as the reports note, so its figures may be too good."
     return [text, "", *loss_lines("baseline")]
@@ -258,7 +292,6 @@ def cluster_lines():
     one = lambda label, scale=1: report.pair("One member", label, scale)
     three = lambda label, scale=1: report.pair("Three members", label, scale)
     latency = lambda size, load, scale=1: [size(f"{load}: {quantile}", scale) for quantile in ("p50", "p99", "max")]
-    outage = lambda event: [three(f"leader {event}: ms"), three(f"leader {event}: worst")]
     rounds = report.find(r"medians of (\d+ rounds of [\d.]+ s)")
     puts = report.find(r"after ([\d,]+) puts")
     keys = report.find(r"idle with ([\d,]+) keys")
@@ -266,7 +299,7 @@ def cluster_lines():
     return [
         f"All members and the load generator share {machine} and one disk, and cored uses "
         f"{report.find(r'with ([a-z_]+) for sockets')}. Keys have 8 bytes and values 256, and both servers compact every "
-        f"{report.find(r'compact every ([0-9]+) s')} s. Latencies are **median / p99 / maximum**, and restarts and outages "
+        f"{report.find(r'compact every ([0-9]+) s')} s. Latencies are **median / p99 / maximum**, and restarts "
         f"**median / worst**. The maximum is the largest in {rounds}, and the rest their median; memory is measured once.",
         "",
         table_row(f"One member ({report.source()})", f"etcd {report.find(r'etcd Version: ([0-9.]+)')}", "cored"),
@@ -288,9 +321,6 @@ def cluster_lines():
         compare("Put latency, 2,000 puts/s (ms)", *latency(three, "2,000 per second")),
         compare("Put latency, one client (ms)", *latency(three, "one client", 0.001)),
         compare(f"Largest RSS after {puts} puts (MiB)", three("RSS .* puts")),
-        compare("Write outage, leader killed (ms)", *outage("killed")),
-        compare("The same, frozen like a lost machine (1 s client timeout)", *outage("frozen")),
-        compare("The same, shut down", *outage("shut down")),
     ]
 
 
@@ -370,9 +400,9 @@ def files():
     return {
         "README.md": page("README.md", figures=headline_lines(), table=short_table_lines()),
         "docs/measurements.md": page(
-            "docs/measurements.md", steady=steady_lines(), rates=rate_lines(), large=large_store_lines(),
-            cluster=cluster_lines(), pauses=pauses_lines(), kubernetes=kubernetes_lines(), scaling=[scaling_line()],
-            losses=loss_lines("etcd"), regressions=regression_lines(),
+            "docs/measurements.md", steady=steady_lines(), rates=rate_lines(), failover=failover_lines(),
+            large=large_store_lines(), cluster=cluster_lines(), pauses=pauses_lines(), kubernetes=kubernetes_lines(),
+            scaling=[scaling_line()], losses=loss_lines("etcd"), regressions=regression_lines(),
         ),
         WRITES_PICTURE: writes_picture(),
         PAUSES_PICTURE: pauses_picture(),
