@@ -51,6 +51,10 @@ class Report:
         processor = self.find(r"(?m)^- \d+ CPUs \((.*?)\) and ").replace("(R)", "").replace(" Processor", "")
         return f"{release or 'before 0.7.0'}, {commit}, {processor}"
 
+    def machine(self):
+        """The processor, the memory and the kernel."""
+        return self.find(r"(?m)^- (\d+ CPUs .*)$")
+
     def source(self):
         """A link from docs/ to the report."""
         return f"[{self.build()}](../{self.path})"
@@ -132,9 +136,11 @@ def readme_store(steady):
     pauses = Report("pauses")
     keys = steady.keys("three")
     memory = steady.memory("three")
-    assert pauses.build() == steady.build(), "steady and pauses must measure the same commit on the same machine"
-    assert f"hold {keys}" in pauses.text and f"has {memory}" in pauses.text, "steady and pauses must have the same store"
-    return f"{keys} with values of {steady.value_bytes()} bytes", memory
+    store = f"{keys} with values of {steady.value_bytes()} bytes"
+    assert pauses.build() == steady.build(), "steady and pauses must measure the same commit"
+    assert pauses.machine() == steady.machine(), "steady and pauses must run on the same machine"
+    assert f"hold {store}" in pauses.text and f"has {memory}" in pauses.text, "steady and pauses must have the same store"
+    return store, memory
 
 
 def headline_lines():
@@ -149,9 +155,9 @@ def headline_lines():
         f"{steady.find(r'(?m)^- ([0-9]+) CPUs')} CPUs and a disk with their clients ([all conditions](docs/measurements.md)):",
         "",
         f"- **{rounded(writes[1])} sustained writes per second** instead of {rounded(writes[0])}, with 1,000 clients.",
-        f"- **Failover in {rounded(outage[1])} ms** instead of {rounded(outage[0])}, after `kill -9` of the leader.",
+        f"- **Failover in {rounded(outage[1])} ms** instead of {rounded(outage[0])}, after `kill -9` of the leader, under a light load.",
         f"- **{rounded(defragmentation[1])} ms for the slowest write during a defragmentation** instead of "
-        f"{rounded(defragmentation[0])}.",
+        f"{rounded(defragmentation[0])}, under a light load.",
         "",
         f"![Sustained writes per second of cored and etcd]({WRITES_PICTURE})",
     ]
@@ -166,8 +172,8 @@ def short_table_lines():
         compare("CPU per sustained write (µs)", steady.figures("three", "CPU per write (µs)")),
         compare("Peak memory (MiB)", steady.figures("three", "peak memory (MiB)")),
         compare("Restart after `kill -9` (s)", steady.figures("three", "restart (s)")),
-        compare("Failover from a frozen leader (ms)", steady.pair("failover", "leader frozen: ms")),
-        compare("Slowest write while a follower restarts (ms)", pause("follower is killed")),
+        compare("Failover from a frozen leader (ms, light load)", steady.pair("failover", "leader frozen: ms")),
+        compare("Slowest write while a follower restarts (ms, light load, one run)", pause("follower is killed")),
     ]
 
 
@@ -197,8 +203,9 @@ def steady_lines():
 def failover_lines():
     steady = Steady()
     outage = lambda event: [steady.pair("failover", f"leader {event}: {figure}") for figure in ("ms", "worst")]
+    method = steady.find(r"(?m)^These are the members of the row .*? stopped\. (.*)$")
     return [
-        steady.find(r"(?m)^These are the members of the row .*? stopped\. (.*)$") + " Each cell is **median / worst**.",
+        f"These are the three members from above, after their load has stopped. {method} Each cell is **median / worst**.",
         "",
         table_row(f"Outage in ms: {steady.stores['three']} ({steady.source()})", *SERVERS),
         "|---|---:|---:|",
@@ -260,7 +267,7 @@ def loss_factor(pair, best):
         return 0
     if ours is None:
         return math.inf
-    if ours == best(pair):
+    if ours == best(pair) or rounded(ours) == rounded(theirs):
         return 0
     return max(pair) / min(pair) if min(pair) > 0 else math.inf
 
@@ -380,6 +387,7 @@ def pauses_lines():
     report = Report("pauses")
     rounds = len(report.rows("event")[0]["cored: put"].split("; "))
     return [
+        "The store is first overwritten until it is in its steady state, and then that load stops. "
         f"Each event ran {'once' if rounds == 1 else f'{rounds} times'} ({report.source()}).",
         "",
         f"![A bystander's slowest put and read during each event](../{PAUSES_PICTURE})",

@@ -8,8 +8,8 @@ Each member has a memory limit, and a permanent store whose index fills half of 
 random and never deleted, so checkpoints keep writing deltas and cleaning values, and each new member has to copy them.
 
 The log of slow requests grows until it holds 360 intervals of ten seconds, and then takes a few MiB. An idle interval gets no
-entry, so that takes an hour of churn, and longer on the clock. Only the samples after that are compared. A shorter run cannot
-tell whether a growing heap is a leak.
+entry, so that takes more than an hour. Only the samples after that are compared. A shorter run cannot tell whether a growing
+heap is a leak.
 
 Requests fail during elections, and on a busy machine. Only those that succeed are counted.
 """
