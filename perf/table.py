@@ -267,7 +267,7 @@ def loss_factor(pair, best):
         return 0
     if ours is None:
         return math.inf
-    if ours == best(pair) or rounded(ours) == rounded(theirs):
+    if ours == best(pair):
         return 0
     return max(pair) / min(pair) if min(pair) > 0 else math.inf
 
