@@ -131,6 +131,12 @@ def pause(event):
     return [slowest(row[f"{server}: put"]) for server in SERVERS]
 
 
+def pause_repeats():
+    """How often each event ran, in words."""
+    rounds = len(Report("pauses").rows("event")[0]["cored: put"].split("; "))
+    return "once" if rounds == 1 else f"{rounds} times"
+
+
 def readme_store(steady):
     """The store and the memory of every figure in the README. Its figures must also share their commit and their machine."""
     pauses = Report("pauses")
@@ -173,7 +179,7 @@ def short_table_lines():
         compare("Peak memory (MiB)", steady.figures("three", "peak memory (MiB)")),
         compare("Restart after `kill -9` (s)", steady.figures("three", "restart (s)")),
         compare("Failover from a frozen leader (ms, light load)", steady.pair("failover", "leader frozen: ms")),
-        compare("Slowest write while a follower restarts (ms, light load, one run)", pause("follower is killed")),
+        compare(f"Slowest write while a follower restarts (ms, light load, run {pause_repeats()})", pause("follower is killed")),
     ]
 
 
@@ -385,10 +391,9 @@ def pauses_picture():
 
 def pauses_lines():
     report = Report("pauses")
-    rounds = len(report.rows("event")[0]["cored: put"].split("; "))
     return [
         "The store is first overwritten until it is in its steady state, and then that load stops. "
-        f"Each event ran {'once' if rounds == 1 else f'{rounds} times'} ({report.source()}).",
+        f"Each event ran {pause_repeats()} ({report.source()}).",
         "",
         f"![A bystander's slowest put and read during each event](../{PAUSES_PICTURE})",
     ]
