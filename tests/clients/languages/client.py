@@ -91,6 +91,8 @@ def three_members():
                     raise
                 time.sleep(0.05)
 
+    # The watch has delivered all events up to this revision. It may fail before its first event.
+    revision = client.get_prefix_response(f"{USER}/").header.revision
     events = queue.Queue()
     client.add_watch_prefix_callback(f"{USER}/", events.put)
     for _ in range(100):
