@@ -50,7 +50,11 @@ SUFFIXES = {
     Language.SHELL: [".sh", ".bash"],
     Language.GO: [".go"],
 }
-INTERPRETERS = {Language.PYTHON: rb"python[\d.]*", Language.JAVASCRIPT: rb"node(js)?", Language.SHELL: rb"(a|ba|da|k)?sh"}
+INTERPRETERS = {
+    Language.PYTHON: rb"python[\d.]*",
+    Language.JAVASCRIPT: rb"node(js)?",
+    Language.SHELL: rb"(a|ba|da|k)?sh",
+}
 
 
 class SetupError(Exception):
@@ -278,6 +282,8 @@ def check_javascript(copy: Path, names: list[str], pages: list[str], tools: Tool
             if path.suffix in SUFFIXES[Language.JAVASCRIPT] and str(path.relative_to(copy)) not in sources:
                 path.write_bytes(b"// @ts-nocheck\n" + re.sub(rb"^#!", b"//", path.read_bytes()))
     project = json.loads((HERE / "tsconfig.json").read_text()) | {"files": sources}
+    # The declarations in node_modules take ten seconds to check, but the option that skips them would skip ours too.
+    project["compilerOptions"]["skipLibCheck"] = not any(".d." in Path(name).name for name in sources)
     (copy / "tsconfig.json").write_text(json.dumps(project))
     yield from failure_of("tsc", execute(["node", modules / "typescript-7/bin/tsc", "--project", "."], copy))
 
@@ -339,7 +345,8 @@ def check_go(root: Path, names: list[str], exempt: set[str]) -> Iterator[Finding
             yield Finding("go vet", f"cannot check {', '.join(new)}: {listing.stderr}")
             continue
         package = json.loads(listing.stdout)
-        built = [file for key in ["GoFiles", "CgoFiles", "TestGoFiles", "XTestGoFiles"] for file in package.get(key, [])]
+        kinds = ["GoFiles", "CgoFiles", "TestGoFiles", "XTestGoFiles"]
+        built = [file for kind in kinds for file in package.get(kind, [])]
         for name in new:
             if Path(name).name not in built:
                 yield Finding("go vet", f"cannot check {name}: its name or a build constraint excludes it")
