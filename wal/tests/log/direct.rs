@@ -10,8 +10,9 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread;
 
+use cored_wal::disk::Completion;
 use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend, Medium, Rings};
-use cored_wal::{Error, Log, Options, RecoverySummary};
+use cored_wal::{BLOCK_BYTES, Buffer, Disk, Error, Log, Options, RecoverySummary};
 use tempfile::TempDir;
 
 /// A directory on the build's file system, since the usual temporary directory may be a tmpfs.
@@ -67,7 +68,8 @@ with_both_backends! {
     a_segment_that_has_become_too_small_is_created_again
     a_log_keeps_all_files_of_a_cycle_as_spares_until_it_is_idle
     removed_files_free_their_blocks_in_small_chunks
-    a_new_segment_does_not_wait_for_removed_files
+    a_segment_from_a_spare_does_not_wait_for_removed_files
+    new_files_only_take_the_space_that_removed_files_have_freed
     on_a_full_disk_files_are_removed_immediately
     leftovers_of_an_interrupted_preparation_are_removed
     the_eventfd_signals_completions
@@ -373,7 +375,7 @@ fn removed_files_free_their_blocks_in_small_chunks(way: Way) {
     log.close().unwrap();
 }
 
-fn a_new_segment_does_not_wait_for_removed_files(way: Way) {
+fn a_segment_from_a_spare_does_not_wait_for_removed_files(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
@@ -388,6 +390,33 @@ fn a_new_segment_does_not_wait_for_removed_files(way: Way) {
     }
     assert!(!removed_files(&directory).is_empty(), "too early: {:?}", names(&directory));
     log.close().unwrap();
+}
+
+/// A short cycle between two long ones: the first one's files are removed, and the next needs as many.
+fn new_files_only_take_the_space_that_removed_files_have_freed(way: Way) {
+    const FILES: u64 = 6;
+    const BYTES: u64 = 2 << 20;
+    let scratch = scratch();
+    let directory = Directory::open(scratch.path().join("wal")).unwrap();
+    let mut disk = DirectDisk::open(&directory, 0, way.backend()).unwrap();
+    let create = |disk: &mut DirectDisk, first: u64| {
+        for segment in first..first + FILES {
+            disk.prepare(segment, BYTES, Buffer::zeroed(BLOCK_BYTES)).unwrap();
+        }
+        let mut files_after_each = Vec::new();
+        while disk.is_busy() {
+            if let Some(Completion::Prepared { result, .. }) = disk.reap(true).unwrap() {
+                result.unwrap();
+                files_after_each.push(names(&directory).len() as u64);
+            }
+        }
+        files_after_each
+    };
+    create(&mut disk, 1);
+    disk.limit_spares(0).unwrap();
+    (1..=FILES).for_each(|segment| disk.retire(segment).unwrap());
+    // The log neither grows, nor does a segment wait for more than its own space.
+    assert_eq!(create(&mut disk, FILES + 1), [FILES; FILES as usize]);
 }
 
 fn on_a_full_disk_files_are_removed_immediately(way: Way) {

@@ -40,10 +40,6 @@ use operation::{Backend, Operation, eventfd, is_cancelled};
 use spares::Spares;
 use threads::Threads;
 
-/// The maximum number of removed files that wait to have their blocks freed gradually. At this
-/// limit, the next file is freed in one step, so that the space is not held for too long.
-const DEFERRED_MAX: usize = 16;
-
 /// Concurrency and size of the reads during recovery.
 const READS_MAX: usize = 8;
 const READ_BYTES: usize = 1 << 20;
@@ -90,8 +86,10 @@ pub struct DirectDisk {
     is_step_due: bool,
     holds_back_jobs: bool,
     job_steps: u64,
-    /// Removed files whose blocks are freed when no other job is queued.
+    /// Removed files whose blocks are freed once no other job [must go first](Self::has_due_job).
     deferred: VecDeque<RunningJob>,
+    /// The size of the files that were removed since the last creation of a segment began.
+    freed_bytes: u64,
     /// Set while no spares are kept, as on a full disk, and when the log closes. Jobs then free a
     /// file's blocks in one step, and removals ignore `holds_back_jobs`.
     releases_now: bool,
@@ -143,6 +141,7 @@ impl DirectDisk {
             holds_back_jobs: false,
             job_steps: 0,
             deferred: VecDeque::new(),
+            freed_bytes: 0,
             releases_now: false,
             out_of_space: false,
             jobs_stopped: false,
@@ -208,7 +207,8 @@ impl DirectDisk {
         if self.deferred.is_empty() {
             self.out_of_space = false;
         }
-        let job = if self.out_of_space { None } else { self.jobs.pop_front() };
+        let frees_first = !self.deferred.is_empty() && (self.out_of_space || !self.has_due_job());
+        let job = if frees_first { None } else { self.jobs.pop_front() };
         self.running = match job {
             Some(Job::Prepare { segment, bytes, header }) => {
                 Some(self.begin_prepare(segment, bytes, header))
@@ -222,16 +222,31 @@ impl DirectDisk {
         self.continue_job()
     }
 
+    /// Whether a queued job goes before the freeing of removed files.
+    ///
+    /// A segment that needs a new file waits until as many bytes have been freed. Otherwise a busy
+    /// log would always have a segment to create, and would keep the removed files beside the new
+    /// ones. With this rule, the files never take more space than the log has needed at one time.
+    fn has_due_job(&self) -> bool {
+        match self.jobs.front() {
+            Some(Job::Prepare { bytes, .. }) => {
+                self.spares.has(*bytes) || self.freed_bytes >= *bytes
+            }
+            Some(Job::Retire { .. } | Job::Discard { .. }) => true,
+            None => false,
+        }
+    }
+
     /// Starts the running job's next step. If the job only has blocks left to free and another job
-    /// is queued, defers the running job and starts the queued one instead.
+    /// is due, defers the running job and starts the queued one instead.
     fn continue_job(&mut self) -> io::Result<()> {
         let Some(running) = &mut self.running else {
             return Ok(());
         };
-        if self.releases_now || self.out_of_space || self.deferred.len() >= DEFERRED_MAX {
+        if self.releases_now || self.out_of_space {
             running.hurry();
         }
-        if !running.can_be_deferred() || self.jobs.is_empty() {
+        if !running.can_be_deferred() || !self.has_due_job() {
             return self.start_step();
         }
         self.deferred.extend(self.running.take());
@@ -239,6 +254,7 @@ impl DirectDisk {
     }
 
     fn begin_prepare(&mut self, segment: u64, bytes: u64, header: Buffer) -> RunningJob {
+        self.freed_bytes = 0;
         let spare = self.spares.take(bytes);
         let new_name = self.name(segment, "new");
         RunningJob::prepare(segment, bytes, header, spare, &new_name, &self.name(segment, "wal"))
@@ -304,7 +320,10 @@ impl DirectDisk {
                 Completion::Prepared { segment, result }
             }
             Outcome::Retired { segment, result } => {
-                let result = result.map(|spare| self.spares.files.extend(spare));
+                let result = result.map(|spare| match spare {
+                    Some(spare) => self.spares.files.push(spare),
+                    None => self.freed_bytes += bytes,
+                });
                 Completion::Retired { segment, result }
             }
         };
@@ -489,10 +508,10 @@ impl Disk for DirectDisk {
     }
 
     fn prepare(&mut self, segment: u64, bytes: u64, header: Buffer) -> io::Result<()> {
-        self.jobs.push_back(Job::Prepare { segment, bytes, header });
         // The segment size rarely changes, so a spare of another size will not be needed soon.
         let wrong_size = self.spares.files.extract_if(.., |spare| spare.bytes != bytes);
         self.jobs.extend(wrong_size.map(|spare| Job::Discard { spare }));
+        self.jobs.push_back(Job::Prepare { segment, bytes, header });
         self.start_jobs()
     }
 

@@ -20,6 +20,11 @@ impl Spares {
         self.bytes() + bytes <= self.bytes_max
     }
 
+    /// Whether there is a file of exactly this size.
+    pub(super) fn has(&self, bytes: u64) -> bool {
+        self.files.iter().any(|spare| spare.bytes == bytes)
+    }
+
     /// Takes a file of exactly this size.
     pub(super) fn take(&mut self, bytes: u64) -> Option<Spare> {
         let index = self.files.iter().position(|spare| spare.bytes == bytes)?;
