@@ -107,10 +107,10 @@ def run(options, report):
         findings.append(f"{soak.failures:,} operations of the churn failed.")
         with report.step("verification"):
             findings.append(soak.verify())
-    body = bullets(findings)
-    if len(samples) >= 4:
-        body += "\n" + compare(samples, report)
-    return body
+    if len(samples) < 4:
+        report.unknown.append("too few samples")
+        return bullets(findings)
+    return bullets(findings) + "\n" + compare(samples, report)
 
 
 def compare(samples, report):
@@ -126,13 +126,13 @@ def compare(samples, report):
     for (resource, (label, slack)), member in itertools.product(RESOURCES.items(), SURVIVORS):
         before, after = ([sample.members[member][resource] for sample in part] for part in (early, late))
         growth = statistics.median(after) - statistics.median(before)
+        if count < 3 or (resource == "heap" and not is_warm):
+            reason = "too few samples" if count < 3 else "still warming up"
+            verdict = f"**unknown**: {reason}"
+            report.unknown.append(reason)
         # Caches fill and empty, so the ranges must be apart.
-        if min(after) <= max(before) + slack:
+        elif min(after) <= max(before) + slack:
             verdict = "flat"
-        elif count < 3:
-            verdict = "**unknown**: too few samples"
-        elif resource == "heap" and not is_warm:
-            verdict = "**unknown**: still warming up"
         else:
             verdict = "**growing**"
             growing.append(f"{label} of the {member}")

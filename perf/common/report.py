@@ -25,6 +25,8 @@ class Report:
         # A problem can be a result, such as an overloaded server. Only a step that raises an error fails the run.
         self.problems = []
         self.has_failed = False
+        # The reasons why a verdict could not be reached.
+        self.unknown = []
 
     @contextlib.contextmanager
     def step(self, name):
