@@ -1,12 +1,29 @@
 # The shell functions for the steps in src/suites.rs. $CACHED is a directory for tools, outside the clone.
 
-# tests ARGUMENT…: runs selected tests. Cargo succeeds if a filter matches nothing, for instance after a rename; this fails.
+# tests ARGUMENT…: runs the tests that the filters among the arguments select. Cargo succeeds if a filter matches nothing,
+# for instance after a rename; this fails.
 tests() {
-  local output
-  output=$(mktemp target/xtask/logs/tests.XXXXXX)
-  cargo test --locked --workspace "$@" | tee "$output"
-  grep -q '^test result: ok. [1-9]' "$output" || { echo "no test matches: $*" && return 1; }
-  rm "$output"
+  local argument previous='' filters=() list=(--list) names
+  for argument; do
+    [[ $argument == -* || $previous == --test || $previous == --test-threads ]] || filters+=("$argument")
+    previous=$argument
+  done
+  [ ${#filters[@]} != 0 ] || { echo "no filter in: $*" && return 1; }
+  [[ " $* " == *' -- '* ]] || list=(-- --list)
+  # Without --ignored, the list has the ignored tests too, although they would not run.
+  names=$(cargo test --locked --workspace "$@" "${list[@]}" | sed -n 's/: test$//p')
+  if [[ " $* " != *' --ignored '* ]]; then
+    names=$(grep -vxFf <(cargo test --locked --workspace "$@" "${list[@]}" --ignored | sed -n 's/: test$//p') <<< "$names") || true
+  fi
+  for argument in "${filters[@]}"; do
+    [[ $names == *"$argument"* ]] || { echo "no test matches $argument in: $*" && return 1; }
+  done
+  cargo test --locked --workspace "$@"
+}
+
+# not_run CHECK: reports a check that could not run. Its suite then fails, unless EXCUSES in src/suites.rs has the check.
+not_run() {
+  echo "$1" >> "$NOT_RUN"
 }
 
 # readme PREFIX: runs the README's first command with this prefix, verbatim.
@@ -20,7 +37,8 @@ readme() {
 debian() {
   command -v "$1" && return
   local install="apt-get install -y --no-install-recommends $2"
-  DEBIAN_FRONTEND=noninteractive flock "$CACHED/apt.lock" sh -c "apt-get update && $install"
+  # In its own session, it is not stopped at the gate's deadline, which would leave a package half installed.
+  DEBIAN_FRONTEND=noninteractive setsid --wait flock "$CACHED/apt.lock" sh -c "apt-get update && $install"
 }
 
 # Unpacks promtool into $CACHED/prometheus, because installing its package starts a server. Later releases of Debian have a

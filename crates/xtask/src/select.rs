@@ -1,31 +1,47 @@
-//! Chooses the suites of the gate from the paths that a change touches.
+//! Chooses the suites of the gate from the paths that a change touches, and orders them.
 
 use std::io;
 
 use crate::environment::{is_ci, output};
 use crate::suites::{SUITES, Suite};
 
-const ALWAYS: &str = "lints tests readme instructions";
+/// These run however long they take.
+const REQUIRED: [&str; 3] = ["lints", "tests", "readme"];
 
-/// Path prefixes, and the suites that they add to [`ALWAYS`]. The first match applies. **A path
+/// Every change selects this suite, and it is the first after the required ones.
+const ALWAYS_SELECTED: &str = "instructions";
+
+/// How many commits are searched for the latest change that is relevant to a suite.
+const HISTORY_COMMITS: usize = 200;
+
+/// Path prefixes, and the suites that they select. The first match applies. **A path
 /// without a match selects every suite**, as `Cargo.lock`, this crate and `tests/harness.py` do.
 ///
 /// Any code can break any suite. A rule names those that are the most likely to notice.
 const RULES: &[(&str, &str)] = &[
     // The server.
-    ("crates/engine/src/codec crates/engine/src/checkpoint_format", "simulation upgrade"),
+    ("crates/engine/src/codec", "simulation upgrade"),
     ("crates/store/src/redo crates/store/src/format_version", "simulation upgrade"),
+    (
+        "crates/engine/src/checkpoint_format crates/engine/src/engine/checkpoint/ \
+         crates/engine/src/engine/turn/build",
+        "simulation kill-nine full-disk upgrade",
+    ),
     ("crates/engine/src/route/", "simulation cores"),
     ("crates/engine/", "simulation"),
-    ("crates/store/src/mvcc/checkpoint/block", "simulation same-as-etcd bit-flips"),
+    (
+        "crates/store/src/mvcc/build/ crates/store/src/mvcc/checkpoint/",
+        "simulation same-as-etcd bit-flips kill-nine full-disk upgrade",
+    ),
     ("crates/store/", "simulation same-as-etcd"),
     ("crates/disk/src/backup/ crates/disk/src/convert/", "simulation drop-in migration clients"),
     (
         "wal/src/disk/direct/ crates/disk/src/file",
         "simulation kill-nine full-disk capacity machines",
     ),
+    ("crates/disk/src/checkpoints/", "simulation kill-nine full-disk upgrade capacity"),
     ("crates/disk/ wal/", "simulation kill-nine full-disk capacity"),
-    ("src/background/", "kill-nine full-disk"),
+    ("src/background/", "kill-nine full-disk upgrade"),
     ("crates/follow/", "simulation migration kubeadm"),
     ("src/standby/ src/startup/standby", "migration kubeadm"),
     ("crates/handshake/", "simulation upgrade"),
@@ -76,9 +92,10 @@ const RULES: &[(&str, &str)] = &[
     ("tests/machines/", "machines"),
     ("tests/h2spec.sh", "http2"),
     ("tests/cores.py", "cores"),
-    ("tests/capacity.py perf/benchmarks/capacity.py perf/common/", "capacity"),
+    ("tests/capacity.py", "capacity"),
     ("tests/kubernetes/storage/", "kubernetes-storage"),
     ("tests/kubernetes/kubeadm.py tests/kubernetes/nodes.py", "kubeadm"),
+    ("tests/kubernetes/tools/", "kubernetes kubeadm kubelet"),
     ("tests/kubernetes/", "kubernetes kubeadm"),
     ("tests/programs/", "programs"),
     ("tests/page.py", "page"),
@@ -90,13 +107,30 @@ const RULES: &[(&str, &str)] = &[
     ("deploy/systemd/ deploy/prometheus/", "deploy tutorials"),
     ("deploy/ release/ docs/etcd.md tests/metrics.txt", "deploy"),
     ("docs/recipes.md docs/security.md docs/tenants.md docs/archive.md", "tutorials"),
-    ("docs/migration.md docs/production.md perf/README.md loadgen/", "tutorials"),
+    ("docs/migration.md docs/production.md", "tutorials"),
+    ("perf/benchmarks/capacity.py perf/common/", "benchmarks capacity"),
+    ("perf/README.md loadgen/", "benchmarks tutorials"),
+    ("perf/", "benchmarks"),
     ("tests/readme.py", "tutorials kubeadm"),
-    ("tests/integration/ tests/releases/ tests/first_command.py tests/tidy/ benches/ perf/", ""),
-    ("tests/instructions/ tests/README.md", ""),
+    ("tests/integration/ tests/releases/ tests/first_command.py tests/tidy/ benches/", ""),
+    ("tests/instructions/ tests/lints/ tests/README.md", ""),
     ("docs/ ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md README.md ROADMAP.md SECURITY.md", ""),
     (".github/ clippy.toml deny.toml rustfmt.toml LICENSE", ""),
 ];
+
+/// The suites to run.
+pub struct Plan {
+    pub required: Vec<&'static Suite>,
+    /// These run in this order, as far as the gate has time for them.
+    pub optional: Vec<&'static Suite>,
+    pub unselected: Vec<&'static str>,
+}
+
+impl Plan {
+    pub fn of(required: Vec<&'static Suite>) -> Plan {
+        Plan { required, optional: Vec::new(), unselected: Vec::new() }
+    }
+}
 
 /// The commit at which the clone left its upstream branch, if it has changes of its own.
 pub fn fork_point() -> Option<String> {
@@ -112,18 +146,18 @@ pub fn fork_point() -> Option<String> {
 
 /// The suites for the changes since `since`, including uncommitted ones. Without it, each suite has
 /// its own base: the latest commit at which it has `passed`. That commit need not be an ancestor,
-/// because only the trees are compared. A suite without a base runs.
-pub fn gate(since: Option<&str>, passed: &str) -> io::Result<Vec<&'static Suite>> {
+/// because only the trees are compared. A suite without a base is selected.
+pub fn gate(since: Option<&str>, passed: &str) -> io::Result<Plan> {
     let added = git(&["ls-files", "--others", "--exclude-standard"])?;
     let mut names = Vec::new();
+    let mut without_base = Vec::new();
     for suite in SUITES {
         let base = match since {
             Some(base) => Some(base).filter(|base| is_commit(base)),
             None => commits_passed(passed, suite.name).find(|base| is_commit(base)),
         };
         let Some(base) = base else {
-            eprintln!("{} runs, because its base is unknown. `--since` names one.", suite.name);
-            names.push(suite.name);
+            without_base.push(suite.name);
             continue;
         };
         let changed = git(&["diff", "--name-only", "--no-renames", base, "--"])?;
@@ -131,11 +165,17 @@ pub fn gate(since: Option<&str>, passed: &str) -> io::Result<Vec<&'static Suite>
             names.push(suite.name);
         }
     }
+    if !without_base.is_empty() {
+        eprintln!("Selected for lack of a base, which `--since` names: {}", without_base.join(" "));
+        names.append(&mut without_base);
+    }
     let hash = usize::from_str_radix(&git(&["rev-parse", "HEAD"])?[..8], 16);
-    let suites = complete(names, hash.map_err(io::Error::other)?);
-    let names: Vec<&str> = suites.iter().map(|suite| suite.name).collect();
-    eprintln!("Suites: {}", names.join(" "));
-    Ok(suites)
+    let edited = git(&["diff", "--name-only", "--no-renames", "HEAD", "--"])?;
+    let count = format!("--max-count={HISTORY_COMMITS}");
+    let log = git(&["log", &count, "--name-only", "--no-renames", "--format=%x00"])?;
+    let history = format!("{added}\n{edited}\n{log}");
+    let changes: Vec<&str> = history.split('\0').collect();
+    Ok(plan(names, hash.map_err(io::Error::other)?, &changes))
 }
 
 /// The commits at which a suite has passed, latest first. `passed` has lines of `COMMIT SUITE`.
@@ -143,21 +183,44 @@ fn commits_passed<'a>(passed: &'a str, suite: &'a str) -> impl Iterator<Item = &
     passed.lines().rev().filter_map(move |line| line.strip_suffix(suite)?.strip_suffix(' '))
 }
 
-/// Whether a change to `path` makes the gate run `suite`.
-fn selects(path: &str, suite: &str) -> bool {
+/// The suites that the rule for `path` names, if there is a rule.
+fn rule(path: &str) -> Option<&'static str> {
     let matches = |prefixes: &str| prefixes.split(' ').any(|prefix| path.starts_with(prefix));
-    match RULES.iter().find(|(prefixes, _)| matches(prefixes)) {
-        Some((_, suites)) => suites.split(' ').any(|name| name == suite),
-        None => true,
-    }
+    RULES.iter().find(|(prefixes, _)| matches(prefixes)).map(|(_, suites)| *suites)
 }
 
-/// The named suites, those of [`ALWAYS`], and one of the others, chosen by `hash`.
-fn complete(mut names: Vec<&str>, hash: usize) -> Vec<&'static Suite> {
-    names.extend(ALWAYS.split(' '));
-    let others: Vec<_> = SUITES.iter().filter(|suite| !names.contains(&suite.name)).collect();
-    names.extend(hash.checked_rem(others.len()).map(|index| others[index].name));
-    SUITES.iter().filter(|suite| names.contains(&suite.name)).collect()
+/// Whether a change to `path` selects `suite`.
+fn selects(path: &str, suite: &str) -> bool {
+    rule(path).is_none_or(|suites| suites.split(' ').any(|name| name == suite))
+}
+
+/// Plans the `selected` suites, and then one of the others, chosen by `hash`.
+///
+/// `changes` has the paths of each change, one per line, latest change first. The later a change whose
+/// rules name a suite, the earlier that suite runs. Among equals, the shorter one goes first. A path
+/// without a rule says nothing about the order.
+fn plan(selected: Vec<&str>, hash: usize, changes: &[&str]) -> Plan {
+    let (required, others): (Vec<_>, Vec<_>) =
+        SUITES.iter().partition(|suite| REQUIRED.contains(&suite.name));
+    let is_selected =
+        |suite: &&Suite| suite.name == ALWAYS_SELECTED || selected.contains(&suite.name);
+    let (mut optional, mut unselected): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(is_selected);
+    optional.sort_by_cached_key(|suite| {
+        let names_it = |paths: &&str| {
+            paths
+                .lines()
+                .filter_map(rule)
+                .flat_map(str::split_whitespace)
+                .any(|it| it == suite.name)
+        };
+        let age = changes.iter().position(names_it).unwrap_or(changes.len());
+        (suite.name != ALWAYS_SELECTED, age, suite.seconds)
+    });
+    if let Some(index) = hash.checked_rem(unselected.len()) {
+        optional.push(unselected.remove(index));
+    }
+    Plan { required, optional, unselected: unselected.iter().map(|suite| suite.name).collect() }
 }
 
 /// The current commit, unless there are uncommitted changes.
@@ -180,10 +243,17 @@ mod tests {
 
     use super::*;
 
-    fn names(paths: &[&str], hash: usize) -> Vec<&'static str> {
+    /// The optional suites after [`ALWAYS_SELECTED`], if these are all changes, latest first.
+    fn names(changes: &[&str], hash: usize) -> Vec<&'static str> {
         let mut names: Vec<&str> = SUITES.iter().map(|suite| suite.name).collect();
-        names.retain(|name| paths.iter().any(|path| selects(path, name)));
-        complete(names, hash).iter().map(|suite| suite.name).collect()
+        names.retain(|name| {
+            changes.iter().flat_map(|it| it.lines()).any(|path| selects(path, name))
+        });
+        let plan = plan(names, hash, changes);
+        assert!(plan.required.iter().map(|suite| suite.name).eq(REQUIRED));
+        assert_eq!(plan.optional[0].name, ALWAYS_SELECTED);
+        assert_eq!(REQUIRED.len() + plan.optional.len() + plan.unselected.len(), SUITES.len());
+        plan.optional[1..].iter().map(|suite| suite.name).collect()
     }
 
     #[test]
@@ -195,39 +265,63 @@ mod tests {
 
     #[test]
     fn paths_select_their_suites_and_the_hash_one_more() {
-        assert_eq!(
-            names(&["docs/design.md"], 0),
-            ["lints", "tests", "simulation", "readme", "instructions"]
-        );
-        assert_eq!(
-            names(&["crates/sim/src/lib.rs", "tests/clients/languages/run.py"], 0),
-            [
-                "lints",
-                "tests",
-                "simulation",
-                "spec",
-                "mutants",
-                "languages",
-                "readme",
-                "instructions"
-            ]
-        );
+        assert_eq!(names(&["docs/design.md"], 0), ["simulation"]);
+        assert_eq!(names(&["perf/benchmarks/steady.py"], 0), ["benchmarks", "simulation"]);
         let chosen: BTreeSet<_> = (0..SUITES.len()).flat_map(|hash| names(&[], hash)).collect();
-        assert_eq!(chosen.len(), SUITES.len());
+        assert_eq!(chosen.len(), SUITES.len() - REQUIRED.len() - 1);
+    }
+
+    #[test]
+    fn the_suites_of_the_latest_change_come_first() {
+        let changes = ["docs/design.md", "tests/s3.py", "Cargo.lock", "crates/spec/src/lib.rs"];
+        assert_eq!(names(&changes, 0)[..2], ["s3", "spec"]);
+        let changes = ["crates/spec/src/lib.rs", "README.md\ntests/s3.py"];
+        assert_eq!(names(&changes, 0), ["spec", "s3", "simulation"]);
+    }
+
+    #[test]
+    fn every_part_of_a_checkpoints_build_selects_the_suites_with_real_files() {
+        for path in [
+            "crates/store/src/mvcc/build/mod.rs",
+            "crates/store/src/mvcc/checkpoint/merge.rs",
+            "crates/engine/src/checkpoint_format/manifest.rs",
+            "crates/engine/src/engine/checkpoint/director/mod.rs",
+            "crates/engine/src/engine/turn/build.rs",
+            "crates/disk/src/checkpoints/mod.rs",
+            "src/background/worker.rs",
+        ] {
+            for suite in ["kill-nine", "full-disk", "upgrade"] {
+                assert!(rule(path).is_some() && selects(path, suite), "{path}: {suite}");
+            }
+        }
     }
 
     #[test]
     fn a_path_without_a_rule_selects_every_suite() {
-        for path in ["Cargo.lock", "crates/new/src/lib.rs", "crates/xtask/src/run.rs", "tests/new"]
+        for path in ["Cargo.lock", "crates/new/src/lib.rs", "crates/xtask/src/main.rs", "tests/new"]
         {
-            assert_eq!(names(&["README.md", path], 0).len(), SUITES.len(), "{path}");
+            assert_eq!(names(&[path], 0).len(), SUITES.len() - REQUIRED.len() - 1, "{path}");
         }
     }
 
     #[test]
     fn the_rules_name_every_suite_and_nothing_else() {
-        let lists = RULES.iter().map(|(_, suites)| *suites).chain([ALWAYS]);
+        let lists =
+            RULES.iter().map(|(_, suites)| *suites).chain(REQUIRED).chain([ALWAYS_SELECTED]);
         let named: BTreeSet<_> = lists.flat_map(str::split_whitespace).collect();
         assert_eq!(named, SUITES.iter().map(|suite| suite.name).collect());
+    }
+
+    #[test]
+    fn every_prefix_of_a_rule_exists() {
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        for prefix in RULES.iter().flat_map(|(prefixes, _)| prefixes.split(' ')) {
+            let (directory, start) = prefix.rsplit_once('/').unwrap_or(("", prefix));
+            let mut entries = root.join(directory).read_dir().expect(prefix).flatten();
+            assert!(
+                entries.any(|it| it.file_name().to_string_lossy().starts_with(start)),
+                "{prefix}"
+            );
+        }
     }
 }

@@ -1,14 +1,19 @@
 //! The suites, and what they need. Each step is a shell command that runs in the root of the
 //! repository, with the functions in `functions.sh`.
 
+use crate::report::Excuse;
+
 pub struct Suite {
     pub name: &'static str,
     pub about: &'static str,
     pub mode: Mode,
+    /// How long the steps take on a slow machine: two CPUs of a 2 GHz Xeon from 2017.
+    pub seconds: u64,
     pub needs: &'static [Need],
     pub steps: &'static [&'static str],
 }
 
+/// How a suite shares the machine. After its required suites, the gate runs each one alone.
 #[derive(PartialEq)]
 pub enum Mode {
     /// Runs real servers. One such suite runs at a time.
@@ -43,13 +48,15 @@ const LOADGEN: Need = Need {
 };
 const PREVIOUS_RELEASE: Need = Need {
     name: "previous-release",
-    steps: &["release_from_git 0.7.0 bdb2baddd647aa0fde436ae8c29f073830498065"],
+    steps: &["release_from_git 0.8.0 abb87c56e041b231d35b7df1be199597906ee67b"],
 };
 const STORAGE_TESTS: Need =
     Need { name: "storage-tests-build", steps: &["tests/kubernetes/storage/run.sh"] };
 /// etcd, its tools, and the tests with its Go client. Go has its own cache outside the clone.
 const ETCD: Need =
     Need { name: "etcd", steps: &[r#"tests/clients/build.sh "$PWD/target/clients""#] };
+const ETCD_BENCHMARK: Need =
+    Need { name: "etcd-benchmark", steps: &["perf/get-etcd.sh target/etcd"] };
 const CLIENT_LIBRARIES: Need =
     Need { name: "client-libraries", steps: &["tests/clients/languages/run.py"] };
 const EXAMPLES: Need = Need {
@@ -62,12 +69,11 @@ const EXAMPLES: Need = Need {
 };
 const APPLICATIONS: Need =
     Need { name: "applications", steps: &["tests/programs/get.sh target/programs"] };
-/// Compiling it takes minutes, so conda-forge's build is preferred.
+/// Optimizing it would take minutes, and save seconds.
 const CARGO_DENY: Need = Need {
     name: "cargo-deny",
-    steps: &[r#"command -v cargo-deny || if command -v micromamba
-        then conda deny cargo-deny=0.19.0
-        else cargo install --locked --root "$CACHED/deny" cargo-deny@0.19.0; fi"#],
+    steps: &[r#"CARGO_PROFILE_DEV_DEBUG=false \
+        cargo install --locked --debug --root "$CACHED/deny" cargo-deny@0.22.3"#],
 };
 const API_SERVER: Need =
     Need { name: "kube-apiserver", steps: &["conda kubernetes kubernetes-server=1.34.3"] };
@@ -90,6 +96,7 @@ const CERTUTIL: Need = Need { name: "certutil", steps: &["debian certutil libnss
 const SERVICES: Need =
     Need { name: "nginx-and-prometheus", steps: &["unpack_debian services nginx prometheus"] };
 const CURL: Need = Need { name: "curl", steps: &["debian curl curl"] };
+const H2LOAD: Need = Need { name: "h2load", steps: &["debian h2load nghttp2-client"] };
 const CXX: Need = Need { name: "c++", steps: &["debian c++ g++"] };
 const IP: Need = Need { name: "ip", steps: &["debian ip iproute2"] };
 const MAN: Need = Need { name: "man", steps: &["debian man man-db"] };
@@ -106,25 +113,32 @@ const GUESTS: Need = Need {
         r#"tests/machines/get-kernels.sh "$CACHED/kernels""#,
     ],
 };
-pub const ROOT: Need = Need { name: "root", steps: &["[ $EUID = 0 ]"] };
+const ROOT: Need = Need { name: "root", steps: &["[ $EUID = 0 ]"] };
 
-/// In the order in which they start. Cargo locks `target/debug` while it builds the mutants, so the
+/// The only checks that may be reported with `not_run`. Any other check that cannot run fails.
+pub const EXCUSES: &[Excuse] = &[
+    Excuse { check: "advisories", reason: "the RustSec database is on the internet" },
+    Excuse { check: "soak-verdict", reason: "it needs two hours of `perf/run soak`" },
+];
+
+/// In the order in which `--all` starts them. Cargo locks `target/debug` while it builds the mutants, so the
 /// suites that run cargo come before them.
 pub const SUITES: &[Suite] = &[
     Suite {
         name: "lints",
         about: "formatting, generated code, clippy, rustdoc, and the dependencies' licenses and advisories",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[CARGO_DENY],
         steps: &[
             "cargo fmt --all --check",
             "perf/table.py --check",
             "cargo run --locked --profile xtask -p cored-proto-generate -- --check",
-            r#"PATH=$PATH:$CACHED/deny/bin
+            r#"PATH=$CACHED/deny/bin:$PATH
             cargo deny --locked check --hide-inclusion-graph licenses bans sources
             if timeout 60 cargo deny fetch db > target/xtask/logs/advisories.log 2>&1
             then cargo deny --locked check --disable-fetch advisories
-            else echo 'skipped: the advisories, because the RustSec database is unreachable'; fi"#,
+            else not_run advisories; fi"#,
             "cargo clippy --locked --workspace --all-targets --all-features -- -D warnings",
             "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --all-features --no-deps",
         ],
@@ -133,6 +147,7 @@ pub const SUITES: &[Suite] = &[
         name: "tests",
         about: "the README's test command",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[],
         steps: &["readme 'cargo test --workspace'"],
     },
@@ -140,6 +155,7 @@ pub const SUITES: &[Suite] = &[
         name: "simulation",
         about: "more seeds than `cargo test` runs",
         mode: Mode::Background,
+        seconds: 100,
         needs: &[],
         steps: &[
             // Five times the default seeds: 1,450 for a single member and 675 for clusters.
@@ -152,6 +168,7 @@ pub const SUITES: &[Suite] = &[
         name: "spec",
         about: "the specification's larger models",
         mode: Mode::Background,
+        seconds: 100,
         needs: &[],
         steps: &["tests --lib all_properties_hold -- --ignored --nocapture"],
     },
@@ -159,6 +176,7 @@ pub const SUITES: &[Suite] = &[
         name: "pauses",
         about: "enough pauses to catch a lost wakeup in the scheduler",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG],
         steps: &["CORED_STOPS=${CORED_STOPS:-40} tests --test integration responds_after_a_pause"],
     },
@@ -166,6 +184,7 @@ pub const SUITES: &[Suite] = &[
         name: "kill-nine",
         about: "200 kills under write load",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG],
         steps: &["CORED_KILLS=${CORED_KILLS:-200} tests --test integration kill_nine::"],
     },
@@ -173,6 +192,7 @@ pub const SUITES: &[Suite] = &[
         name: "full-disk",
         about: "a member on a real file system that is full",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[ROOT, EXT4, DEBUG],
         steps: &["tests --test integration full_disk:: -- --ignored"],
     },
@@ -180,22 +200,25 @@ pub const SUITES: &[Suite] = &[
         name: "bit-flips",
         about: "each bit of a checkpoint's block, of its deltas and of its manifest is flipped",
         mode: Mode::Background,
+        seconds: 100,
         needs: &[],
         steps: &["tests --lib every_bit_flip_in_ -- --ignored"],
     },
     Suite {
         name: "upgrade",
-        about: "a rolling upgrade from 0.7.0, a downgrade, and checkpoints copied between both",
+        about: "a rolling upgrade from 0.8.0, a downgrade, and checkpoints copied between both",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, PREVIOUS_RELEASE],
         steps: &[
-            "CORED_PREVIOUS=$CACHED/release-0.7.0/cored tests --test integration upgrade:: -- --ignored --nocapture",
+            "CORED_PREVIOUS=$CACHED/release-0.8.0/cored tests --test integration upgrade:: -- --ignored --nocapture",
         ],
     },
     Suite {
         name: "same-as-etcd",
         about: "the same random requests to cored and to etcd",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, ETCD],
         steps: &["tests --test integration same_as_etcd:: -- --ignored --nocapture"],
     },
@@ -203,6 +226,7 @@ pub const SUITES: &[Suite] = &[
         name: "drop-in",
         about: "configurations, certificates and runbooks against etcd",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, ETCD],
         steps: &["tests --test integration drop_in:: -- --ignored"],
     },
@@ -210,6 +234,7 @@ pub const SUITES: &[Suite] = &[
         name: "migration",
         about: "etcd as the source of a live migration or an archive, and as the destination of a backup",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, ETCD],
         steps: &[
             "tests --test integration follow:: -- --ignored --nocapture --test-threads 1",
@@ -220,6 +245,7 @@ pub const SUITES: &[Suite] = &[
         name: "mutants",
         about: "the simulation finds four mutants of different kinds",
         mode: Mode::Background,
+        seconds: 100,
         needs: &[],
         // CORED_MUTANTS='' runs the whole table.
         steps: &["CORED_MUTANTS=${CORED_MUTANTS-before its gate,does not latch the keys,\
@@ -231,6 +257,7 @@ pub const SUITES: &[Suite] = &[
         name: "clients",
         about: "etcd's Go client, etcdctl and backups",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, ETCD],
         steps: &["tests/clients/run.sh target/debug/cored"],
     },
@@ -238,6 +265,7 @@ pub const SUITES: &[Suite] = &[
         name: "languages",
         about: "clients in Python, Java and JavaScript",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, CLIENT_LIBRARIES],
         steps: &["tests/clients/languages/run.py target/debug/cored"],
     },
@@ -245,6 +273,7 @@ pub const SUITES: &[Suite] = &[
         name: "examples",
         about: "the programs in examples/",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, EXAMPLES],
         steps: &["tests/examples.py target/debug/cored"],
     },
@@ -252,6 +281,7 @@ pub const SUITES: &[Suite] = &[
         name: "s3",
         about: "archives and backups in SeaweedFS, while archivers and the store are killed",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, S3],
         steps: &["PATH=$PATH:$CACHED/s3/bin tests/s3.py target/debug"],
     },
@@ -259,6 +289,7 @@ pub const SUITES: &[Suite] = &[
         name: "ctl",
         about: "coredctl under the names of etcd's tools",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, ETCD],
         steps: &["tests/ctl/compare.py target/debug"],
     },
@@ -266,6 +297,7 @@ pub const SUITES: &[Suite] = &[
         name: "http2",
         about: "h2spec, and 20 s of fuzzing",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, CXX],
         steps: &[
             "tests/h2spec.sh target/debug/cored",
@@ -278,6 +310,7 @@ pub const SUITES: &[Suite] = &[
         name: "kubernetes",
         about: "kube-apiserver and its controllers while leaders are killed",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, ETCD, API_SERVER],
         steps: &[
             "KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/run.py target/debug/cored",
@@ -287,6 +320,7 @@ pub const SUITES: &[Suite] = &[
         name: "kubeadm",
         about: "the guide that migrates three kubeadm nodes from etcd, while a client writes and watches",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[ROOT, IP, CURL, YAML, DEBUG, ETCD, API_SERVER],
         steps: &["KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/kubeadm.py target/debug"],
     },
@@ -294,6 +328,7 @@ pub const SUITES: &[Suite] = &[
         name: "programs",
         about: "CoreDNS, Patroni, Traefik, Vault and etcd's gRPC proxy",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, ETCD, APPLICATIONS],
         steps: &["tests/programs/run.py target/debug/cored"],
     },
@@ -301,6 +336,7 @@ pub const SUITES: &[Suite] = &[
         name: "deploy",
         about: "the files in deploy/, the manual pages and `coredctl report`",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, HELM, IP, MAN, PROMTOOL, SYSTEMD, YAML],
         steps: &[
             "PATH=$PATH:$CACHED/prometheus/usr/bin tests/deploy.py target/debug/cored",
@@ -311,6 +347,7 @@ pub const SUITES: &[Suite] = &[
         name: "page",
         about: "the web UI in a browser",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[DEBUG, CHROMIUM],
         steps: &["tests/page.py target/debug"],
     },
@@ -318,6 +355,7 @@ pub const SUITES: &[Suite] = &[
         name: "readme",
         about: "the README's first command serves a put, and its quick start works",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[RELEASE, IP],
         steps: &["tests/first_command.py", "tests/readme.py target/release README.md"],
     },
@@ -325,6 +363,7 @@ pub const SUITES: &[Suite] = &[
         name: "instructions",
         about: "the instructions per operation stay within their budgets",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[RELEASE, VALGRIND],
         steps: &["tests/instructions/run.py target/release/cored"],
     },
@@ -332,6 +371,7 @@ pub const SUITES: &[Suite] = &[
         name: "tutorials",
         about: "the commands in the documentation",
         mode: Mode::Foreground,
+        seconds: 100,
         needs: &[ROOT, RELEASE, LOADGEN, ETCD, IP, CURL, SYSTEMD, CHROMIUM, CERTUTIL, SERVICES],
         steps: &[
             "for page in docs/{recipes,security,tenants,archive,migration}.md perf/README.md
@@ -343,6 +383,7 @@ pub const SUITES: &[Suite] = &[
         name: "kubernetes-storage",
         about: "Kubernetes' own storage tests",
         mode: Mode::Alone,
+        seconds: 100,
         needs: &[RELEASE, STORAGE_TESTS],
         steps: &["tests/kubernetes/storage/run.sh target/release/cored"],
     },
@@ -350,6 +391,7 @@ pub const SUITES: &[Suite] = &[
         name: "cores",
         about: "no core does more than twice its share, under each load of the load generator",
         mode: Mode::Alone,
+        seconds: 100,
         needs: &[RELEASE, LOADGEN],
         steps: &["tests/cores.py target/release"],
     },
@@ -357,22 +399,38 @@ pub const SUITES: &[Suite] = &[
         name: "capacity",
         about: "Kubernetes' load stays below the limit of a throttled disk",
         mode: Mode::Alone,
+        seconds: 100,
         needs: &[ROOT, RELEASE, LOADGEN],
         steps: &["tests/capacity.py target/release"],
+    },
+    Suite {
+        name: "benchmarks",
+        about: "a quick run of each benchmark",
+        mode: Mode::Alone,
+        seconds: 100,
+        needs: &[ROOT, CURL, H2LOAD, RELEASE, LOADGEN, ETCD_BENCHMARK],
+        steps: &[r#"for file in perf/benchmarks/[a-z]*.py; do
+              name=$(basename "$file" .py | tr _ -)
+              flags=(--quick --cored target/release/cored --loadgen target/release/cored-loadgen)
+              ! grep -q add_etcd "$file" || flags+=(--etcd-dir target/etcd)
+              perf/run "$name" "${flags[@]}" || { [ $? = 3 ] && not_run "$name-verdict"; }
+            done"#],
     },
     Suite {
         name: "kubelet",
         about: "the Helm chart on a real Kubernetes node: repairs, resizes, updates and a restore",
         mode: Mode::Alone,
+        seconds: 100,
         needs: &[ROOT, IP, RELEASE, PREVIOUS_RELEASE, API_SERVER, HELM, NODE, S3],
         steps: &["for tool in kubernetes helm node s3; do PATH=$CACHED/$tool/bin:$PATH; done
-            export PREVIOUS=$CACHED/release-0.7.0
+            export PREVIOUS=$CACHED/release-0.8.0
             DEBIAN=$CACHED/containers tests/kubelet/node.sh target/release tests/kubelet/chart.py"],
     },
     Suite {
         name: "machines",
         about: "other kernels and gVisor, with power cuts, disk errors, and stepped and paused clocks",
         mode: Mode::Alone,
+        seconds: 100,
         needs: &[ROOT, RELEASE, GUESTS],
         steps: &["PATH=$CACHED/guests/bin:$CACHED/guests/usr/bin:$PATH KERNELS=$CACHED/kernels \
             tests/machines/run.py target/release"],
@@ -381,6 +439,7 @@ pub const SUITES: &[Suite] = &[
         name: "network",
         about: "hosts in network namespaces, with faults between them",
         mode: Mode::Alone,
+        seconds: 100,
         needs: &[ROOT, IP, DEBUG],
         steps: &["tests --test integration -- --ignored --nocapture --test-threads 1 network::"],
     },
@@ -391,6 +450,7 @@ pub const LONG_SUITES: &[Suite] = &[Suite {
     name: "memory-soak",
     about: "hostile clients and heavy use in 256 MiB and 1 GiB, for 20 minutes; only by name",
     mode: Mode::Alone,
+    seconds: 100,
     needs: &[ROOT, DEBUG, RELEASE],
     steps: &[r#"export CORED_SOAK_SECONDS=${CORED_SOAK_SECONDS:-300}
         export CORED_TEST_BINARY=$PWD/target/release/cored
