@@ -205,7 +205,7 @@ fn a_combined_attack_harms_only_the_attacker() {
 /// Idle connections hold all file descriptors when the log needs one for its next segment.
 #[test]
 fn idle_connections_leave_descriptors_to_the_log() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {

@@ -495,7 +495,7 @@ fn clients_that_disconnect_mid_call_leak_nothing() {
 
 #[test]
 fn calls_of_unknown_methods_return_an_error() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut attack = Attack::new();

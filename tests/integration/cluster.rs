@@ -220,7 +220,7 @@ fn a_new_member_serves_its_first_client() {
 #[test]
 fn a_paused_follower_costs_little_memory_and_catches_up() {
     const UNAVAILABLE: i32 = 14;
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     // The limit is half of this.
@@ -538,7 +538,7 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
 
 #[test]
 fn a_removed_member_leaves_no_metric_series() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut cluster = Cluster::start_with("http", |_| vec!["--cores=2".to_owned()]);
@@ -556,7 +556,7 @@ fn a_removed_member_leaves_no_metric_series() {
 
 #[test]
 fn members_compare_hashes_and_repair_corruption() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let flags = [

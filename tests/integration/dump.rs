@@ -22,7 +22,7 @@ fn assert_has(text: &str, part: &str) {
 
 #[test]
 fn a_data_directory_is_printed_without_secrets() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -73,7 +73,7 @@ fn a_data_directory_is_printed_without_secrets() {
 
 #[test]
 fn a_dump_reports_corruption_and_prints_the_rest() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -103,7 +103,7 @@ fn a_dump_reports_corruption_and_prints_the_rest() {
 
 #[test]
 fn a_dump_creates_nothing_in_a_foreign_directory() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let directory = common::directory();

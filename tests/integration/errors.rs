@@ -523,10 +523,10 @@ fn the_json_gateway_returns_the_same_errors() {
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
 
-/// etcd 3.7.3 panics on this transaction, and again on every restart.
+/// etcd 3.7.5 panics on this transaction, and again on every restart.
 #[test]
 fn a_put_of_a_key_that_its_transaction_deletes_is_rejected() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start();

@@ -29,7 +29,7 @@ fn assert_exits(command: &mut Command, code: i32, part: &str) {
 
 #[test]
 fn invalid_flags_exit_with_1_or_2() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let place = ServerSetup::new();
@@ -55,7 +55,7 @@ fn invalid_flags_exit_with_1_or_2() {
 
 #[test]
 fn missing_system_resources_exit_with_10_or_11() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let place = ServerSetup::new();
@@ -77,7 +77,7 @@ fn missing_system_resources_exit_with_10_or_11() {
 
 #[test]
 fn resources_held_by_another_process_exit_with_12_or_13() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let place = ServerSetup::new();
@@ -95,7 +95,7 @@ fn resources_held_by_another_process_exit_with_12_or_13() {
 
 #[test]
 fn unusable_directories_exit_with_14_or_15() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let place = ServerSetup::new();
@@ -110,7 +110,7 @@ fn unusable_directories_exit_with_14_or_15() {
 
 #[test]
 fn incompatible_or_corrupt_directories_exit_with_16_to_19() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -184,7 +184,7 @@ fn flip(server: &Server, extension: &str, byte: usize) -> String {
 
 #[test]
 fn a_corrupt_checkpoint_manifest_exits_with_19() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = with_a_checkpoint();
@@ -198,7 +198,7 @@ fn a_corrupt_checkpoint_manifest_exits_with_19() {
 
 #[test]
 fn a_single_member_with_a_corrupt_block_exits() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = with_a_checkpoint();
@@ -213,7 +213,7 @@ fn a_single_member_with_a_corrupt_block_exits() {
 
 #[test]
 fn an_unreadable_value_fails_only_the_requests_that_need_it() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = with_a_checkpoint();
@@ -232,7 +232,7 @@ fn an_unreadable_value_fails_only_the_requests_that_need_it() {
 
 #[test]
 fn extensive_metrics_time_the_calls_and_basic_ones_do_not() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let metrics = |server: &Server| {
@@ -254,7 +254,7 @@ fn extensive_metrics_time_the_calls_and_basic_ones_do_not() {
 /// as durable). That write happens while the server is idle, and must be timed too.
 #[test]
 fn every_wal_write_has_a_nonzero_duration_metric() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let server = Server::start();

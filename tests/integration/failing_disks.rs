@@ -242,7 +242,7 @@ fn expect_wait(cluster: &Cluster, at: usize, method: &str, cause: &str, request:
 
 #[test]
 fn a_slow_request_says_what_it_waited_for() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     // No election interferes, however busy the machine is.
@@ -301,7 +301,7 @@ fn leadership_moves_when_the_leaders_disk_is_slow() {
 
 #[test]
 fn writes_continue_while_a_followers_disk_is_stalled_or_slow() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut cluster = Cluster::start();
@@ -349,7 +349,7 @@ fn falsify(data: &Path, value: &[u8], other: &[u8]) {
 /// the flag only shortens its one-minute interval.
 #[test]
 fn divergent_data_with_valid_checksums_is_detected_at_compaction() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut cluster =

@@ -76,26 +76,28 @@ fn run_everything(reject: fn(&mut Command)) -> String {
 
 #[test]
 fn a_member_without_io_uring_serves_and_recovers() {
-    if !common::is_other_server() {
-        let log = run_everything(seccomp::uring);
-        assert!(!log.contains(NO_DIRECT_WRITES), "{log}");
+    if common::skips_other_server() {
+        return;
     }
+    let log = run_everything(seccomp::uring);
+    assert!(!log.contains(NO_DIRECT_WRITES), "{log}");
 }
 
 #[test]
 fn a_member_without_io_uring_and_direct_writes_serves_and_recovers() {
-    if !common::is_other_server() {
-        let log = run_everything(|command| {
-            seccomp::uring(command);
-            seccomp::direct_io(command);
-        });
-        assert!(log.contains(NO_DIRECT_WRITES), "{log}");
+    if common::skips_other_server() {
+        return;
     }
+    let log = run_everything(|command| {
+        seccomp::uring(command);
+        seccomp::direct_io(command);
+    });
+    assert!(log.contains(NO_DIRECT_WRITES), "{log}");
 }
 
 #[test]
 fn a_small_limit_of_locked_memory_is_accepted() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let server = Server::start_with(|command| {
@@ -107,7 +109,7 @@ fn a_small_limit_of_locked_memory_is_accepted() {
 
 #[test]
 fn a_member_falls_back_if_only_some_of_its_rings_can_be_created() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     // The logs' rings have 16 entries, and those of the cores more.
@@ -120,7 +122,7 @@ fn a_member_falls_back_if_only_some_of_its_rings_can_be_created() {
 
 #[test]
 fn a_standby_is_seeded_on_a_file_system_without_unnamed_files() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let source = Server::start();

@@ -240,7 +240,7 @@ fn latest_checkpoint(server: &Server) -> u64 {
 
 #[test]
 fn the_wal_stays_small_however_much_is_written() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     const MEGABYTES: usize = 400;
@@ -283,7 +283,7 @@ fn the_wal_stays_small_however_much_is_written() {
 /// The values are small, but each write fills a whole WAL block.
 #[test]
 fn wal_padding_counts_toward_the_checkpoint_threshold() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let server = Server::start_with(|command| {

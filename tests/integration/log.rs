@@ -33,7 +33,7 @@ fn code(child: &mut Child) -> Option<i32> {
 
 #[test]
 fn a_member_works_while_nobody_reads_its_log() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let place = ServerSetup::new();
@@ -68,7 +68,7 @@ fn a_member_works_while_nobody_reads_its_log() {
 
 #[test]
 fn clients_cannot_flood_the_log() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     const REQUESTS: u64 = 2000;
@@ -100,7 +100,7 @@ fn clients_cannot_flood_the_log() {
 fn a_connection_that_exceeds_the_flood_limit_is_logged() {
     use std::io::Write as _;
 
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let server = Server::start();
@@ -116,7 +116,7 @@ fn a_connection_that_exceeds_the_flood_limit_is_logged() {
 
 #[test]
 fn the_log_shows_who_leads_and_why() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut cluster = Cluster::start();
@@ -203,7 +203,7 @@ fn the_log_shows_who_leads_and_why() {
 
 #[test]
 fn an_abnormal_exit_is_logged_at_level_fatal() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let server = Server::start();

@@ -206,7 +206,7 @@ fn history_is_compacted_automatically() {
 /// The thread that fills the cache is still reading the old files then.
 #[test]
 fn a_defragmentation_right_after_a_restart_frees_the_space() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start();
@@ -231,7 +231,7 @@ fn segment_bytes(server: &Server) -> i64 {
 
 #[test]
 fn db_size_includes_the_garbage_in_segments_until_it_is_defragmented() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let server = Server::start();

@@ -263,9 +263,10 @@ fn a_slow_link_slows_the_writers_and_causes_no_election() {
 #[test]
 #[ignore = "needs root"]
 fn the_report_names_corrupt_data_and_a_member_that_copies_a_checkpoint() {
-    let Some(mut network) = Network::start(3).filter(|_| !common::is_other_server()) else {
+    if common::skips_other_server() {
         return;
-    };
+    }
+    let Some(mut network) = Network::start(3) else { return };
     let (leader, others) = network.heal();
     write_accounts(&network.cluster, leader);
     network.hosts.set(Faults { bits_per_s: Some(2_000_000), ..<_>::default() });

@@ -32,7 +32,7 @@ fn accepts(cluster: &Cluster, at: usize, value_bytes: i64) -> bool {
 
 #[test]
 fn no_learner_minority_or_leader_lowers_the_quota() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let flags = |at: usize| vec![format!("--quota-backend-bytes={}", [SMALL, MEDIUM, -1][at])];

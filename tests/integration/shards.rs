@@ -17,7 +17,7 @@ fn wait_for_metric(port: u16, line: &str) {
 
 #[test]
 fn stored_keys_are_divided_without_any_load_and_up_to_the_cores() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| _ = command.arg("--cores=3"));
@@ -36,7 +36,7 @@ fn stored_keys_are_divided_without_any_load_and_up_to_the_cores() {
 
 #[test]
 fn all_members_of_a_new_cluster_divide_the_keys_as_they_arrive() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let flags = ["--cores=2", "--min-shards=2"].map(str::to_owned);

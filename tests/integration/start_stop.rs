@@ -47,7 +47,7 @@ fn terminal() -> (File, OwnedFd) {
 
 #[test]
 fn a_terminal_shows_plain_lines() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let place = ServerSetup::new();
@@ -80,7 +80,7 @@ fn a_terminal_shows_plain_lines() {
 #[test]
 fn a_data_directory_serves_one_process() {
     let mut server = Server::start();
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return; // etcd waits for the lock instead.
     }
     let mut second = common::command(&server.place.data(), free_port(), free_port());
@@ -91,7 +91,7 @@ fn a_data_directory_serves_one_process() {
 
 #[test]
 fn a_directory_that_is_not_ours_is_left_alone() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let place = ServerSetup::new();
@@ -113,7 +113,7 @@ fn a_directory_that_can_not_be_created_is_reported() {
 
 #[test]
 fn the_number_of_lanes_is_fixed() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -134,7 +134,7 @@ fn the_number_of_lanes_is_fixed() {
 
 #[test]
 fn logs_are_read_completely_after_the_number_of_cores_has_changed() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     // Kill the server, so that all data is in the logs. The mapping of lanes to logs depends on the
@@ -159,7 +159,7 @@ fn logs_are_read_completely_after_the_number_of_cores_has_changed() {
 
 #[test]
 fn more_cores_than_cpus_work_with_a_warning() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let cores = std::thread::available_parallelism().map_or(1, usize::from).max(63) + 1;
@@ -173,7 +173,7 @@ fn more_cores_than_cpus_work_with_a_warning() {
 
 #[test]
 fn cores_without_a_lane_report_the_term() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let server = Server::start_with(|command| {
@@ -191,7 +191,7 @@ fn cores_without_a_lane_report_the_term() {
 
 #[test]
 fn the_default_number_of_cores_respects_a_cpu_quota() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let Some(cgroup) = common::cgroup::Cgroup::with_cpu("quota", 150) else {
@@ -215,7 +215,7 @@ fn an_unknown_flag_gets_the_usual_error() {
 
 #[test]
 fn version_and_help_exit_successfully() {
-    for (flag, part) in [("--version", "etcd Version: 3.7.3"), ("--help", "--listen-client-urls")] {
+    for (flag, part) in [("--version", "etcd Version: 3.7.5"), ("--help", "--listen-client-urls")] {
         let (status, text) = Process::spawn(Command::new(common::binary()).arg(flag)).end();
         assert!(status.success() && text.contains(part), "{flag}: {status}\n{text}");
     }
@@ -224,7 +224,7 @@ fn version_and_help_exit_successfully() {
 /// The heap keeps the options that it finds when it is created, and mimalloc prints them at that time.
 #[test]
 fn the_allocator_is_configured_before_it_starts() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut command = Command::new(common::binary());
@@ -258,7 +258,7 @@ fn a_hangup_does_not_stop_the_server() {
 #[test]
 #[cfg(target_env = "gnu")]
 fn the_server_exits_without_running_exit_handlers() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -312,7 +312,7 @@ fn a_signal_stops_the_server_cleanly_under_load() {
 
 #[test]
 fn a_signal_interrupts_a_startup_that_waits_for_the_disk() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start();
@@ -343,7 +343,7 @@ fn stopped_by(status: std::process::ExitStatus, signal: i32) -> bool {
 
 #[test]
 fn idle_connections_and_watches_do_not_delay_shutdown() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return; // etcd waits for the gateway's watches for as long as they last.
     }
     let mut server = Server::start();
@@ -403,7 +403,7 @@ fn a_restart_keeps_everything() {
 
 #[test]
 fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     let mut server = Server::start();

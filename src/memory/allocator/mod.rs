@@ -361,7 +361,7 @@ mod tests {
     #[test]
     fn mappings_never_get_huge_pages() {
         if !Path::new("/sys/kernel/mm/transparent_hugepage").exists() {
-            return;
+            return cored_net::testing::skip("a kernel with transparent huge pages");
         }
         let _turn = TURN.lock();
         set_limit(128 << 20);

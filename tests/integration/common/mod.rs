@@ -34,13 +34,14 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, LazyLock, Mutex};
 
 use cored_engine::checkpoint_format::Manifest;
 use cored_proto::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+pub use cored_net::testing::skip;
 pub use cored_net::testing::wait::{self, TIMEOUT};
 pub use http::Http;
 use wait::Deadline;
@@ -52,20 +53,23 @@ pub fn binary() -> PathBuf {
     std::env::var_os("CORED_TEST_BINARY").map_or(env!("CARGO_BIN_EXE_cored").into(), PathBuf::from)
 }
 
-/// Reports that this test is skipped because it `needs` something, or fails it in CI. Writes to
-/// stderr directly, since `println!` is only shown for failed tests.
-pub fn skip(needs: &str) {
-    assert!(std::env::var_os("CI").is_none(), "CI skips no test, and this one needs {needs}");
-    let test = std::thread::current().name().unwrap_or_default().to_owned();
-    let _ = std::io::Write::write_fmt(
-        &mut std::io::stderr(),
-        format_args!("left out: {test} needs {needs}\n"),
-    );
+/// Whether the tests run against a server other than cored. Any build of cored gets all checks.
+pub fn is_other_server() -> bool {
+    static IS_OTHER: LazyLock<bool> = LazyLock::new(|| {
+        let output = Command::new(binary()).arg("--version").output().expect("the server runs");
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains("etcd Version: "), "the server has no version: {output:?}");
+        !text.contains("cored Version: ")
+    });
+    *IS_OTHER
 }
 
-/// Whether the tests run against a server other than cored.
-pub fn is_other_server() -> bool {
-    std::env::var_os("CORED_TEST_BINARY").is_some()
+/// For a test that only cored can pass. Reports it as [skipped](skip) if the server is another one.
+pub fn skips_other_server() -> bool {
+    if is_other_server() {
+        skip("cored as the server");
+    }
+    is_other_server()
 }
 
 /// The etcd binary: `CORED_TEST_ETCD`, or the one built by `tests/clients/run.sh`. Panics if there is

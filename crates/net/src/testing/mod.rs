@@ -16,6 +16,18 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use crate::runtime::{Driver, run, spawn};
 
+/// Reports that this test is skipped because it `needs` something. If `CI` is set, as it always is in
+/// `cargo xtask`, the test fails instead. Writes to stderr directly, since `println!` is only shown
+/// for failed tests.
+pub fn skip(needs: &str) {
+    assert!(std::env::var_os("CI").is_none(), "CI skips no test, and this one needs {needs}");
+    let test = std::thread::current().name().unwrap_or_default().to_owned();
+    let _ = std::io::Write::write_fmt(
+        &mut std::io::stderr(),
+        format_args!("left out: {test} needs {needs}\n"),
+    );
+}
+
 /// The driver for other modules' tests: `CORED_TEST_IO` (`uring` or `threads`) if set, otherwise
 /// io_uring where available.
 pub fn driver() -> Driver {
@@ -35,7 +47,11 @@ pub fn drivers() -> Vec<Driver> {
         let ran = std::thread::spawn(|| run(Driver::Uring, None, async {})).join();
         ran.expect("no panic").is_ok()
     });
-    if *HAS_URING { vec![Driver::Uring, Driver::Epoll] } else { vec![Driver::Epoll] }
+    if *HAS_URING {
+        return vec![Driver::Uring, Driver::Epoll];
+    }
+    skip("io_uring, for half of its checks");
+    vec![Driver::Epoll]
 }
 
 /// Spawns a task and returns a future for its result.
