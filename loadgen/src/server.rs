@@ -98,7 +98,7 @@ impl Server {
     }
 }
 
-/// For example `etcd 3.7.3 at a:2379; 3 members: a, b, c`.
+/// For example `etcd 3.7.5 at a:2379; 3 members: a, b, c`.
 impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let endpoints: Vec<&str> = self.endpoints.iter().map(|(text, _)| text.as_str()).collect();

@@ -38,7 +38,7 @@ pub use url::{Scheme, Url};
 
 /// The etcd release that this server and `coredctl` are compatible with. Clients use it for feature
 /// detection.
-pub const ETCD_VERSION: &str = "3.7.3";
+pub const ETCD_VERSION: &str = "3.7.5";
 
 /// The default lane count. It is the same on all members and never changes, so it cannot depend on
 /// the core count. It lets 32 cores write, and lanes without keys cost next to nothing.

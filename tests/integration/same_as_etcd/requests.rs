@@ -352,7 +352,7 @@ impl Random {
 }
 
 /// Whether a transaction may delete an unbounded range. If it also puts such a key with
-/// `ignore_value` or `ignore_lease`, etcd 3.7.3 panics, and again on every restart.
+/// `ignore_value` or `ignore_lease`, etcd 3.7.5 panics, and again on every restart.
 fn deletes_unbounded_range(txn: &pb::TxnRequest) -> bool {
     ops(txn).any(|op| match &op.request {
         Some(Op::RequestDeleteRange(delete)) => delete.range_end[..] == [0],

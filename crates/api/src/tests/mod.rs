@@ -234,7 +234,7 @@ fn status_reports_version_sizes_and_leader() {
     let path = "etcdserverpb.Maintenance/Status";
     let status: pb::StatusResponse = world.call(path, &pb::StatusRequest {}).expect("a status");
     assert_eq!(status.header, header(1));
-    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.3", "3.7.0"));
+    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.5", "3.7.0"));
     assert_eq!((status.db_size, status.db_size_in_use), (4096, 1024));
     let revision = status.header.expect("a header").revision.cast_unsigned();
     assert_eq!((status.raft_index, status.raft_applied_index), (11 + revision, 11 + revision));
@@ -283,7 +283,7 @@ fn digests_alarms_and_defragmentation() {
     let status = world.call::<pb::StatusResponse>(path, &pb::StatusRequest {}).expect("a status");
     assert_eq!(status.errors, ["memberID:9 alarm:NOSPACE", "alarm:7"]);
     let code = |response: Result<_, Status>| response.map_err(|status| status.code);
-    // An unknown action makes etcd 3.7.3 panic, again on every restart.
+    // An unknown action makes etcd 3.7.5 panic, again on every restart.
     assert_eq!(code(alarm(&mut world, 5)), Err(Code::InvalidArgument));
 
     let path = "etcdserverpb.Maintenance/Defragment";

@@ -51,7 +51,7 @@ fn comparing(key: &str, times: usize) -> pb::TxnRequest {
     pb::TxnRequest { compare: vec![compare; times], ..Default::default() }
 }
 
-/// The expected errors are those of etcd 3.7.3.
+/// The expected errors are those of etcd 3.7.5.
 #[test]
 fn invalid_requests_get_etcds_errors_in_etcds_order() {
     let long = |len: usize| pb::PutRequest { value: vec![0; len].into(), ..put_of("k") };

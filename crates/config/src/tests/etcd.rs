@@ -3,8 +3,8 @@
 use super::*;
 use crate::table::Support;
 
-/// Flag names and defaults from etcd 3.7.3: `etcd --help | grep -E '^  --' | sed 's/^  //'`.
-const HELP: &str = include_str!("etcd-3.7.3-flags.txt");
+/// Flag names and defaults from etcd 3.7.5: `etcd --help | grep -E '^  --' | sed 's/^  //'`.
+const HELP: &str = include_str!("etcd-3.7.5-flags.txt");
 
 /// Flags whose default etcd's help describes instead of stating literally.
 const DESCRIBED: &[&str] = &["max-concurrent-streams", "backend-batch-interval", "initial-cluster"];

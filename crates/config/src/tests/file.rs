@@ -1,4 +1,4 @@
-//! Tests for `--config-file`. The expected errors are etcd 3.7.3's for the same files.
+//! Tests for `--config-file`. The expected errors are etcd 3.7.5's for the same files.
 
 use super::*;
 use crate::discovery::{Credentials, Discovery};

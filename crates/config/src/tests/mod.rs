@@ -359,7 +359,7 @@ fn help_and_version_print_without_starting() {
         }
     }
     let Err(EarlyExit::Print(text)) = with(&["--version"], &[]) else { panic!("no version") };
-    assert!(text.starts_with("etcd Version: 3.7.3\n"));
+    assert!(text.starts_with("etcd Version: 3.7.5\n"));
     assert!(text.contains(&format!("cored Version: {VERSION}\n")));
 }
 

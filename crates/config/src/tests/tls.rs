@@ -1,4 +1,4 @@
-//! Tests for the TLS flags. The expected errors are etcd 3.7.3's for the same flags.
+//! Tests for the TLS flags. The expected errors are etcd 3.7.5's for the same flags.
 
 use super::*;
 use crate::tls::{Pair, Version};

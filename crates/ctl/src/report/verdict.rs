@@ -347,7 +347,7 @@ mod tests {
         let samples = [0, 2].map(|s| Sample::parse_at(&page, Duration::from_secs(s)));
         Facts {
             name: name.to_owned(),
-            release: "etcd 3.7.3".to_owned(),
+            release: "etcd 3.7.5".to_owned(),
             is_serving: true,
             samples: Some(samples.into()),
             conditions: conditions.iter().map(Condition::from_json).collect(),
@@ -463,7 +463,7 @@ process_start_time_seconds 1\ncored_backup_last_timestamp_seconds 740800\n";
             "c is not responding at c:2379: connection refused. Check its process and its network. If it is lost: `coredctl member replace c`.",
             "The latest backup or archive is 3 days old.",
             "b is 7000 revisions behind the most up-to-date member.",
-            "Members run different releases: a etcd 3.7.3, b cored 0.2.0.",
+            "Members run different releases: a etcd 3.7.5, b cored 0.2.0.",
             "In the last hour, requests took up to 2.50 s. They waited longest for: disk.",
         ];
         assert_eq!(verdict(&members, &[], &no_links(), &slow, 1_000_000).lines, expected);

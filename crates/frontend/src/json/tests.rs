@@ -1,4 +1,4 @@
-//! Checks the gateway's JSON against that of etcd 3.7.3. Only the wording of parse errors differs.
+//! Checks the gateway's JSON against that of etcd 3.7.5. Only the wording of parse errors differs.
 
 use bytes::BytesMut;
 use cored_proto::shape::{self, Field, Kind, Shape};

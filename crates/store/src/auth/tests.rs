@@ -82,7 +82,7 @@ fn principal(store: &Store, user: &str) -> Option<Principal> {
     Some(Principal { user: user.into(), revision: store.revision() })
 }
 
-/// The expected results are etcd 3.7.3's responses to the same requests.
+/// The expected results are etcd 3.7.5's responses to the same requests.
 #[test]
 fn errors_and_revisions_match_etcd() {
     let mut store = Store::default();

@@ -246,7 +246,7 @@ fn a_negative_revision_counts_as_compacted_in_a_transaction() {
     assert_eq!(run(&mut state, &txn).map(|_| ()), Err(TxnError::Compacted));
 }
 
-/// This transaction makes etcd 3.7.3 panic, immediately and on every restart.
+/// This transaction makes etcd 3.7.5 panic, immediately and on every restart.
 #[test]
 fn ignore_value_after_an_unbounded_delete_is_key_not_found() {
     let mut state = state(&[("b", "1")]);

@@ -18,7 +18,7 @@ fn failed(body: &str) -> Option<(u16, String)> {
     Some((503, body.to_owned()))
 }
 
-/// The expected bodies are those of etcd 3.7.3, except that etcd orders the checks randomly.
+/// The expected bodies are those of etcd 3.7.5, except that etcd orders the checks randomly.
 #[test]
 fn a_member_that_serves_is_healthy_alive_and_ready() {
     let mut world = World::new();
@@ -34,7 +34,7 @@ fn a_member_that_serves_is_healthy_alive_and_ready() {
     let query = "exclude=serializable_read&verbose&exclude=linearizable%5Fread&exclude=nothing";
     assert_eq!(page(world, "/readyz", query), ok(some));
     assert_eq!(page(world, "/readyz/non_learner", "verbose"), ok("[+]non_learner ok\nok\n"));
-    let version = r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0","cored":""#;
+    let version = r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0","cored":""#;
     let own = format!(r#"{}","coredcluster":"{}"}}"#, cored_config::VERSION, Release::default());
     let version = version.to_owned() + &own;
     assert_eq!(page(world, "/version", ""), ok(&version));

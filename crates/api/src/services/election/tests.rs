@@ -125,7 +125,7 @@ fn a_candidate_whose_lease_was_revoked_is_not_elected() {
     assert_eq!(world.outcome(&second), Some(Err(not_leader)));
 }
 
-/// All texts and codes are those of etcd 3.7.3.
+/// All texts and codes are those of etcd 3.7.5.
 #[test]
 fn errors_match_etcd() {
     let mut world = World::new();

@@ -188,7 +188,7 @@ fn a_waiter_survives_compaction() {
     assert!(world.outcome(&second).is_some_and(|response| response.is_ok()));
 }
 
-/// The expected messages and codes are those of etcd 3.7.3.
+/// The expected messages and codes are those of etcd 3.7.5.
 #[test]
 fn errors_pass_through_with_the_code_unknown() {
     let mut world = World::new();

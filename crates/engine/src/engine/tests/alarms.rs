@@ -59,7 +59,7 @@ fn invented_alarms_are_bounded_and_do_not_displace_real_ones() {
     assert_eq!(get(&mut node, 1).split(' ').count(), 66);
 }
 
-/// The responses match etcd 3.7.3, including their order.
+/// The responses match etcd 3.7.5, including their order.
 #[test]
 fn alarms_are_raised_listed_and_cleared_as_in_etcd() {
     use AlarmAction::{Activate, Deactivate, Get};
