@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Generates the figures and charts of README.md and docs/measurements.md from perf/reports.
 
-Usage: perf/table.py            rewrite them from the reports steady, cluster, pauses, large-store, capacity and scaling-gain
+Usage: perf/table.py            rewrite them from the reports
        perf/table.py --check    fail if any differs from the reports
 
 A page marks each generated part with the comments BEGIN and END. In a table, a figure that a report lacks becomes a dash.
@@ -29,10 +29,6 @@ STEADY_COLUMNS = {
     "writes per second": max, "CPU per write (µs)": min, "written per byte": min, "longest stop (ms)": min,
     "peak memory (MiB)": min, "restart (s)": min,
 }  # fmt: skip
-# Those that only cored and its baseline have.
-CORED_COLUMNS = {"outside the cores": min, "index (% of budget)": min}
-# The reports that have the same figures for cored, etcd and the baseline.
-COMPARED = ("steady", "cluster", "pauses")
 # The starts of the labels of the main figures in the report on the large store.
 LARGE_STORE_FIGURES = ("Fill", "Uniform", "Bytes written", "1,000 ", "Anonymous memory", "Disk", "Backup", "Start")
 
@@ -46,22 +42,19 @@ class Report:
         return re.search(pattern, self.text)[1]
 
     def build(self):
-        """What was measured on which processor. Earlier reports name no release."""
-        release, commit = re.search(r"(?m)^- cored: (?:(.*), )?(commit \w+(?: with changes)?)", self.text).groups()
+        """What was measured on which processor."""
+        release, commit = re.search(r"(?m)^- cored: ([\d.]+), (commit \w+(?: with changes)?)", self.text).groups()
         processor = self.find(r"(?m)^- \d+ CPUs \((.*?)\) and ").replace("(R)", "").replace(" Processor", "")
-        return f"{release or 'before 0.7.0'}, {commit}, {processor}"
+        return f"cored {release} ({commit}) on {processor}"
 
     def machine(self):
         """The processor, the memory and the kernel."""
         return self.find(r"(?m)^- (\d+ CPUs .*)$")
 
     def source(self):
-        """A link from docs/ to the report."""
-        return f"[{self.build()}](../{self.path})"
-
-    def is_cut_off(self, server):
-        """Whether a warm-up of this server was stopped before the steady state."""
-        return bool(re.search(rf"(?m)^- .*\b{server}\b.*: the warm-up was cut off", self.text))
+        """A link from docs/ to the report. It names the build only if the top of the page names another."""
+        label = "report" if self.build() == Report("steady").build() else self.build()
+        return f"[{label}](../{self.path})"
 
     def rows(self, heading):
         """The first table whose first column has this heading. Each row maps the headings to its cells."""
@@ -112,8 +105,8 @@ class Steady(Report):
         # Each row's description, such as "100,000 keys, uniform, 1,024 MiB".
         self.stores = dict(re.findall(r"(?m)^\*\*([\w-]+)\*\*: (.*)$", self.text))
 
-    def figures(self, row, column, servers=SERVERS):
-        return [value(self.lines.get((row, server), {}).get(column, MISSING)) for server in servers]
+    def figures(self, row, column):
+        return [value(self.lines.get((row, server), {}).get(column, MISSING)) for server in SERVERS]
 
     def keys(self, row):
         return self.stores[row].split(", ")[0]
@@ -193,6 +186,16 @@ def writes_picture():
     return bar_chart(title, SERVERS[::-1], labels, pairs)
 
 
+def setup_line():
+    steady = Steady()
+    return (
+        f"Unless a section says otherwise, the figures are of etcd {steady.find(r'etcd Version: ([0-9.]+)')} and "
+        f"{steady.build()}. All members and the load generator share one virtual machine with "
+        f"{steady.find(r'(?m)^- ([0-9]+) CPUs')} CPUs and one disk, so there is no network between them. cored uses "
+        f"{steady.find(r'with ([a-z_]+) for sockets')}."
+    )
+
+
 def steady_lines():
     steady = Steady()
     cells = lambda row, column, best: " / ".join(shown(steady.figures(row, column), server, best) for server in (0, 1))
@@ -242,32 +245,31 @@ def large_store_lines():
     ]
 
 
-def all_figures(rival):
-    """Yields each figure of the reports in `COMPARED`: its label, the values of `rival` and cored, and which end is better."""
-    servers = (rival, "cored")
+def all_figures():
+    """Yields each figure of the reports steady, cluster and pauses: its label, the values of etcd and cored, and which end is better."""
     steady = Steady()
     for row, store in steady.stores.items():
-        for column, best in (STEADY_COLUMNS | CORED_COLUMNS).items():
-            yield f"Sustained writes, {store}: {column}", steady.figures(row, column, servers), best
+        for column, best in STEADY_COLUMNS.items():
+            yield f"Sustained writes, {store}: {column}", steady.figures(row, column), best
     for row in steady.rows("failover"):
-        yield f"Failover, {row['failover']}", [value(row.get(server, MISSING)) for server in servers], min
+        yield f"Failover, {row['failover']}", [value(row.get(server, MISSING)) for server in SERVERS], min
     cluster = Report("cluster")
     for size in "One member", "Three members":
         for row in cluster.rows(size):
             best = max if row[size].endswith(": per second") else min
-            yield f"{size}, {row[size]}", [value(row.get(server, MISSING)) for server in servers], best
+            yield f"{size}, {row[size]}", [value(row.get(server, MISSING)) for server in SERVERS], best
     for row in cluster.rows("puts per second"):
         for quantile in "p50", "p99", "max":
-            pair = [value(row.get(f"{server}, {quantile} (ms)", MISSING)) for server in servers]
+            pair = [value(row.get(f"{server}, {quantile} (ms)", MISSING)) for server in SERVERS]
             yield f"Three members, rising load at {row['puts per second']} puts per second: {quantile} (ms)", pair, min
     for row in Report("pauses").rows("event"):
         for kind in "put", "read":
-            pair = [slowest(row.get(f"{server}: {kind}", MISSING)) for server in servers]
+            pair = [slowest(row.get(f"{server}: {kind}", MISSING)) for server in SERVERS]
             yield f"{row['event']}: slowest {kind} (ms)", pair, min
 
 
 def loss_factor(pair, best):
-    """How many times better the rival is than cored. A figure that only the rival has achieved is the largest loss."""
+    """How many times better etcd is than cored. A figure that only etcd has achieved is the largest loss."""
     theirs, ours = pair
     if theirs is None:
         return 0
@@ -278,26 +280,11 @@ def loss_factor(pair, best):
     return max(pair) / min(pair) if min(pair) > 0 else math.inf
 
 
-def loss_lines(rival):
-    """Every figure in which `rival` is better than cored, the largest loss first."""
-    losses = [(loss_factor(pair, best), compare(label, pair, best=best)) for label, pair, best in all_figures(rival)]
+def loss_lines():
+    """Every figure in which etcd is better than cored, the largest loss first."""
+    losses = [(loss_factor(pair, best), compare(label, pair, best=best)) for label, pair, best in all_figures()]
     losses.sort(key=lambda loss: -loss[0])
-    return [table_row("Figure", rival, "cored"), "|---|---:|---:|", *(line for factor, line in losses if factor > 0)]
-
-
-def regression_lines():
-    baselines = {}
-    is_cut_off = False
-    for name in COMPARED:
-        report = Report(name)
-        if release := re.search(r"(?m)^- baseline: cored ([\d.]+)", report.text):
-            baselines.setdefault(release[1], []).append(f"[`{name}`](../{report.path})")
-        is_cut_off |= report.is_cut_off("baseline")
-    sentences = [f"The baseline is cored {release} in {', '.join(links)}." for release, links in baselines.items()]
-    text = " ".join(sentences) or "No report has a baseline."
-    if is_cut_off:
-        text += " Some of its warm-ups were cut off, as the reports note, so its figures may be too good."
-    return [text, "", *loss_lines("baseline")]
+    return [table_row("Figure", *SERVERS), "|---|---:|---:|", *(line for factor, line in losses if factor > 0)]
 
 
 def cluster_lines():
@@ -308,14 +295,12 @@ def cluster_lines():
     rounds = report.find(r"medians of (\d+ rounds of [\d.]+ s)")
     puts = report.find(r"after ([\d,]+) puts")
     keys = report.find(r"idle with ([\d,]+) keys")
-    machine = report.find(r"(?m)^- (\d+ CPUs) ")
     return [
-        f"All members and the load generator share {machine} and one disk, and cored uses "
-        f"{report.find(r'with ([a-z_]+) for sockets')}. Keys have 8 bytes and values 256, and both servers compact every "
+        "Keys have 8 bytes and values 256, and both servers compact every "
         f"{report.find(r'compact every ([0-9]+) s')} s. Latencies are **median / p99 / maximum**, and restarts "
         f"**median / worst**. The maximum is the largest in {rounds}, and the rest their median; memory is measured once.",
         "",
-        table_row(f"One member ({report.source()})", f"etcd {report.find(r'etcd Version: ([0-9.]+)')}", "cored"),
+        table_row(f"One member ({report.source()})", *SERVERS),
         "|---|---:|---:|",
         compare("Puts/s, 1,000 clients", one("put, 1,000 clients: per second"), best=max),
         compare("CPU per put, same load (µs)", one("put, 1,000 clients: CPU")),
@@ -326,6 +311,7 @@ def cluster_lines():
         compare(f"RSS after {puts} puts, no compaction (MiB)", one("RSS .* puts")),
         compare(f"RSS, idle, {keys} keys (MiB)", one("RSS .* keys")),
         compare("Its restart after `kill -9`, warm caches (ms)", one("restart of"), one("restart: worst")),
+        compare("CPU when idle (% of one)", one("idle: percent")),
         "| **Three members** | | |",
         compare("Puts/s, 1,000 clients", three("put, 1,000 clients: per second"), best=max),
         compare("Linearizable reads/s, 1,000 clients", three("range, 1,000 clients: per second"), best=max),
@@ -334,7 +320,17 @@ def cluster_lines():
         compare("Put latency, 2,000 puts/s (ms)", *latency(three, "2,000 per second")),
         compare("Put latency, one client (ms)", *latency(three, "one client", 0.001)),
         compare(f"Largest RSS after {puts} puts (MiB)", three("RSS .* puts")),
+        compare("CPU of each member when idle (% of one)", three("idle: percent")),
     ]
+
+
+def blocked_leader_line():
+    """The network report has no fixed header, so the page itself says what was measured."""
+    etcd, cored = Report("network").pair("fault", "connections blocked")
+    return (
+        "If a firewall blocks only the connections that the leader has opened, a write to three members succeeds after "
+        f"{etcd:g} s with etcd, and after {cored:g} s with cored."
+    )
 
 
 def kubernetes_run(report, server):
@@ -360,7 +356,7 @@ def kubernetes_lines():
         table_row(f"Kubernetes' load, {setup} in a hidden cgroup, {length} ({report.source()})", "etcd", "cored", "with `--disk-iops`"),
         "|---|---:|---:|---:|",
         table_row("Nodes in this run, not a capacity", *(run.get("nodes", MISSING) for run in runs)),
-        table_row("Write latency (ms)", *cells("p50 of writes (ms)", "p99", "max")),
+        table_row("Write latency: median / p99 / maximum (ms)", *cells("p50 of writes (ms)", "p99", "max")),
         table_row("CPUs in use", *cells("servers' CPUs")),
     ]
 
@@ -413,9 +409,9 @@ def files():
     return {
         "README.md": page("README.md", figures=headline_lines(), table=short_table_lines()),
         "docs/measurements.md": page(
-            "docs/measurements.md", steady=steady_lines(), rates=rate_lines(), failover=failover_lines(),
+            "docs/measurements.md", setup=[setup_line()], steady=steady_lines(), rates=rate_lines(), failover=failover_lines(),
             large=large_store_lines(), cluster=cluster_lines(), pauses=pauses_lines(), kubernetes=kubernetes_lines(),
-            scaling=[scaling_line()], losses=loss_lines("etcd"), regressions=regression_lines(),
+            scaling=[scaling_line()], losses=loss_lines(), firewall=[blocked_leader_line()],
         ),
         WRITES_PICTURE: writes_picture(),
         PAUSES_PICTURE: pauses_picture(),
