@@ -1,5 +1,5 @@
 #!/bin/bash
-# Builds etcd, etcdctl and etcdutl 3.7.3 and etcd's load tool `benchmark`, for comparisons with cored.
+# Builds etcd 3.7.5 with etcdctl, etcdutl and its load tool `benchmark`, for comparisons with cored.
 #
 # Usage: perf/get-etcd.sh DIR
 #
@@ -9,9 +9,7 @@
 # are dependencies of a module of our own, Go ignores these directives, and the commands can be built.
 set -euo pipefail
 
-VERSION=v3.7.3
-# The latest release whose root module, which contains the tool, is complete on the proxy.
-BENCHMARK_VERSION=v3.6.8
+VERSION=v3.7.5
 
 mkdir -p "${1:?usage: get-etcd.sh DIR}"
 OUT=$(cd "$1" && pwd)
@@ -42,9 +40,9 @@ build() { # binary module version package
 build etcd go.etcd.io/etcd/server/v3 "$VERSION" go.etcd.io/etcd/server/v3
 build etcdctl go.etcd.io/etcd/etcdctl/v3 "$VERSION" go.etcd.io/etcd/etcdctl/v3
 build etcdutl go.etcd.io/etcd/etcdutl/v3 "$VERSION" go.etcd.io/etcd/etcdutl/v3
-build benchmark go.etcd.io/etcd/v3 "$BENCHMARK_VERSION" go.etcd.io/etcd/v3/tools/benchmark
+build benchmark go.etcd.io/etcd/v3 "$VERSION" go.etcd.io/etcd/v3/tools/benchmark
 
 "$OUT/etcd" --version | head -n 1
 "$OUT/etcdctl" version | head -n 1
 "$OUT/etcdutl" version | head -n 1
-"$OUT/benchmark" --help > /dev/null && echo "benchmark $BENCHMARK_VERSION"
+"$OUT/benchmark" --help > /dev/null && echo "benchmark $VERSION"

@@ -11,9 +11,9 @@ for module in "$HERE" "$HERE/tools"; do
   go -C "$module" mod download || { sleep 5 && go -C "$module" mod download; }
 done
 mkdir -p "$TOOLS"
-[ -x "$TOOLS/etcdctl" ] || go -C "$HERE/tools" build -trimpath -o "$TOOLS/etcdctl" go.etcd.io/etcd/etcdctl/v3
-for tool in etcdutl server; do
-  [ -x "$TOOLS/$tool" ] || go -C "$HERE/tools" build -trimpath -o "$TOOLS/$tool" "go.etcd.io/etcd/$tool/v3"
+# The go command keeps a binary that is up to date, and replaces one of another version.
+for tool in server etcdctl etcdutl; do
+  go -C "$HERE/tools" build -trimpath -o "$TOOLS/$tool" "go.etcd.io/etcd/$tool/v3"
 done
 (cd "$HERE" && go vet ./... && go test -c -o "$TOOLS/clients.test" . &&
   go test -c -o "$TOOLS/auth.test" ./auth && go test -c -o "$TOOLS/tls.test" ./tls)

@@ -302,7 +302,7 @@ func TestPlainPages(t *testing.T) {
 		{"GET", "/health", 200, `{"health":"true","reason":""}`, "text/plain; charset=utf-8"},
 		{"GET", "/health?serializable=true", 200, `{"health":"true","reason":""}`, "text/plain; charset=utf-8"},
 		{"GET", "/health?exclude=NOSPACE", 200, `{"health":"true","reason":""}`, "text/plain; charset=utf-8"},
-		{"GET", "/version", 200, `{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}`, "application/json"},
+		{"GET", "/version", 200, `{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}`, "application/json"},
 		{"GET", "/livez", 200, "ok\n", "text/plain; charset=utf-8"},
 		{"GET", "/readyz", 200, "ok\n", "text/plain; charset=utf-8"},
 		{"GET", "/livez/serializable_read", 200, "ok\n", "text/plain; charset=utf-8"},

@@ -147,7 +147,7 @@ func TestMaintenanceStatus(t *testing.T) {
 	at := keyPrefix(t)
 	put(t, at, "v")
 	status := must(client.Status(callContext(t), endpoint))(t)
-	equal(t, "version", status.Version, "3.7.3")
+	equal(t, "version", status.Version, "3.7.5")
 	equal(t, "storage version", status.StorageVersion, "3.7.0")
 	equal(t, "leader", status.Leader, status.Header.MemberId)
 	equal(t, "revision", status.Header.Revision, now(t))

@@ -276,10 +276,10 @@ func TestTxnRejectedChangesNothing(t *testing.T) {
 	equal(t, "deletes may overlap; the second finds nothing", double.Responses[1].GetResponseDeleteRange().Deleted, 0)
 }
 
-// Here cored must differ: etcd 3.7.3 panics, and again at every restart.
+// Here cored must differ: etcd 3.7.5 panics, and again at every restart.
 func TestTxnThatPanicsEtcd(t *testing.T) {
 	if !onCored {
-		t.Skip("etcd 3.7.3 would not survive it; set CLIENTS_SERVER=cored against cored")
+		t.Skip("etcd 3.7.5 would not survive it; set CLIENTS_SERVER=cored against cored")
 	}
 	at := "\xff\xff" + keyPrefix(t)
 	put(t, at+"b", "1")
