@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -244,4 +245,29 @@ func wantSame(t *testing.T, got, want proto.Message) {
 	if !proto.Equal(got, want) {
 		t.Fatalf("got  %v\nwant %v", got, want)
 	}
+}
+
+// Encoders omit an empty field, but a request may contain it. Before 3.7.5, etcd then read all keys from the given one,
+// although it had checked the permission for only that key.
+func TestExplicitlyEmptyRangeEndMeansOneKey(t *testing.T) {
+	at := keyPrefix(t)
+	putFive(t, at)
+	emptyField := func(number protowire.Number) []byte {
+		return protowire.AppendBytes(protowire.AppendTag(nil, number, protowire.BytesType), nil)
+	}
+	read := &pb.RangeRequest{Key: []byte(at + "b")}
+	read.ProtoReflect().SetUnknown(emptyField(2))
+	equal(t, "keys in a range", must(kv.Range(callContext(t), read))(t).Count, 1)
+
+	// Only "b" has this value.
+	compare := &pb.Compare{Key: read.Key, Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: []byte("3")}}
+	compare.ProtoReflect().SetUnknown(emptyField(64))
+	ops := []*pb.RequestOp{opGet(read)}
+	response := txn(t, &pb.TxnRequest{Compare: []*pb.Compare{compare}, Success: ops, Failure: ops})
+	equal(t, "the comparison", response.Succeeded, true)
+	equal(t, "keys in a transaction", response.Responses[0].GetResponseRange().Count, 1)
+
+	deletion := &pb.DeleteRangeRequest{Key: read.Key}
+	deletion.ProtoReflect().SetUnknown(emptyField(2))
+	equal(t, "deleted keys", must(kv.DeleteRange(callContext(t), deletion))(t).Deleted, 1)
 }
