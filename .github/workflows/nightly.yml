@@ -22,13 +22,13 @@ jobs:
           - name: fuzzing
             run: crates/http2/fuzz/run 1800
           - name: memory soak
-            run: sudo -E env "PATH=$PATH" "HOME=$HOME" .ci/run memory-soak
-    runs-on: ubuntu-24.04
+            run: sudo --preserve-env=CI,JAVA_HOME env "PATH=$PATH" "HOME=$HOME" .ci/run memory-soak
+    runs-on: ubuntu-26.04
     timeout-minutes: 150
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/toolchains
       - run: ${{ matrix.run }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: failure() && matrix.name == 'fuzzing'
         with: { name: fuzzing, path: target/fuzz/run.* }

@@ -5,15 +5,15 @@ runs:
   steps:
     - shell: bash
       run: rustup toolchain install 1.100 --profile minimal --component clippy,rustfmt && rustup default 1.100
-    - uses: actions/setup-go@v5
+    - uses: actions/setup-go@v7
       with: { go-version: "1.27", cache: false }
-    - uses: actions/setup-python@v5
+    - uses: actions/setup-python@v7
       with: { python-version-file: .python-version }
-    - uses: actions/setup-java@v4
+    - uses: actions/setup-java@v6
       with: { distribution: temurin, java-version: 25 }
-    - uses: actions/setup-node@v4
+    - uses: actions/setup-node@v7
       with: { node-version: 26 }
-    - uses: mamba-org/setup-micromamba@v2
+    - uses: mamba-org/setup-micromamba@v3
       with: { micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none }
     - name: Maven
       shell: bash
