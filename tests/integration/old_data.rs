@@ -1,4 +1,4 @@
-//! The current build must open the data directories and restore the backups of the previous release,
+//! The current build must open the data directories and restore the backups of the releases since 0.7,
 //! and reject older formats with advice. `tests/releases/make.sh` generates the fixtures in
 //! `tests/releases`: a backup, and the data directory of a killed member.
 
@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::http::{b64, number, text};
-use crate::common::wait::wait_until;
 use crate::common::{Process, Server, ServerSetup};
 
 /// The releases whose data directories are rejected, and the reason that the error must give.
@@ -122,7 +121,7 @@ fn check(place: ServerSetup) {
 
 #[test]
 fn a_data_directory_opens_intact_or_is_rejected_untouched() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     for (release, archive) in releases(".tar.gz") {
@@ -178,7 +177,7 @@ fn check_restored(backup: &Path, place: ServerSetup) {
 
 #[test]
 fn a_backup_is_restored_or_rejected_with_advice() {
-    if common::is_other_server() {
+    if common::skips_other_server() {
         return;
     }
     for (release, _) in releases(".snap.gz") {
@@ -194,16 +193,4 @@ fn a_backup_is_restored_or_rejected_with_advice() {
             check_restored(&backup, place);
         }
     }
-}
-
-/// Follows the advice for an older directory. Its checkpoint and most of its log remain those of 0.6.
-pub(crate) fn check_older_directory_through(previous: &Path) {
-    let found = releases(".tar.gz").into_iter().find(|(name, _)| name == "0.6.0");
-    let place = ServerSetup { binary: previous.to_owned(), ..unpack(&found.expect("a fixture").1) };
-    let mut server = Server::start_in(place, |_| ());
-    wait_until("the cluster has the version 0.7", || {
-        server.call("/v3/maintenance/status", &json!({})).1["coredClusterVersion"] == "0.7"
-    });
-    server.process.kill();
-    check(ServerSetup { binary: common::binary(), ..server.place });
 }

@@ -119,7 +119,7 @@ fn a_standby_is_defragmented_itself_and_is_downgraded_only_after_its_takeover() 
     ctl::run(&[standby.port()], &["defrag"]).expect("it is defragmented");
     assert!(standby.process.output.wait_for("created a checkpoint", from));
 
-    let downgrade = || ctl::run(&[standby.port()], &["downgrade", "enable", "0.7"]);
+    let downgrade = || ctl::run(&[standby.port()], &["downgrade", "enable", "0.8"]);
     let text = downgrade().expect_err("it still follows");
     assert!(text.contains("before it has taken over"), "{text}");
     wait_until("it takes over", || take_over(&standby, &[]).is_ok());

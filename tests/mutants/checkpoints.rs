@@ -271,8 +271,8 @@ pub const RELEASES: &[Mutant] = &[
         name: "a canceled downgrade counts as complete",
         rule: "version",
         file: "crates/engine/src/engine/checkpoint/director/mod.rs",
-        replace: "if core.release() > Release::OLDEST {\n            return true;",
-        with: "if core.control.version.downgrade == Downgrade::No {\n            return core.release() > Release::OLDEST;",
+        replace: "if core.release() > Release::PREVIOUS {\n            return true;",
+        with: "if core.control.version.downgrade == Downgrade::No {\n            return core.release() > Release::PREVIOUS;",
     },
     Mutant {
         name: "a checkpoint in the newer format is sent to the older release",

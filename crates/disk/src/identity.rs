@@ -5,7 +5,7 @@
 //! ```text
 //! cored: member
 //! format: 5                     see `format_version::IDENTITIES`
-//! release: 0.8                  of the binary that wrote the file
+//! release: 0.9                  of the binary that wrote the file
 //! cluster: cdf818194e3a8c32     16 hexadecimal digits
 //! member: 8e9e05c52164694d      16 hexadecimal digits, never 0
 //! mark: 5be1f0c98d21a743        the random directory ID

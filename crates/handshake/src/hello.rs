@@ -201,7 +201,7 @@ impl Hello {
     pub fn without_id(kind: Kind) -> Hello {
         Hello {
             latest: Release::own().number(),
-            oldest: Release::OLDEST.number(),
+            oldest: Release::PREVIOUS.number(),
             lanes: 0,
             kind,
             cluster: 0,

@@ -86,7 +86,7 @@ impl Greeter {
             own: Hello::of(members, lanes, session),
             durable_version: list.version,
             list,
-            version: Release::OLDEST,
+            version: Release::PREVIOUS,
             received: VecDeque::new(),
             term: None,
         }
@@ -105,9 +105,9 @@ impl Greeter {
         self.durable_version = self.durable_version.max(version);
     }
 
-    /// Peers older than [`Release::OLDEST`] are rejected whatever the cluster version is.
+    /// Peers older than [`Release::PREVIOUS`] are rejected whatever the cluster version is.
     pub fn set_version(&mut self, version: Release) {
-        self.version = version.max(Release::OLDEST);
+        self.version = version.max(Release::PREVIOUS);
     }
 
     /// Must be called before any message of that term is sent.

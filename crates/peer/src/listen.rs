@@ -241,9 +241,7 @@ impl Acceptor {
             // The reply must arrive while the peer still waits for it.
             let wait = Duration::from_millis(self.list.timeouts.hello_ms / 2);
             if let Err(fault) = session.check_source_address(address, wait) {
-                if Release::from_number(theirs.latest).has_source_mismatch_reply() {
-                    let _ = connection.send_source_mismatch(&fault);
-                }
+                let _ = connection.send_source_mismatch(&fault);
                 return Err(fault.into());
             }
             // The lookups may have used up the time.

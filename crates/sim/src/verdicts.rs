@@ -137,9 +137,7 @@ impl Window<'_> {
                 renewed.all(|(id, ttl_s)| self.allows_renewal(*id, *ttl_s, *revision))
                     && (renews_none || self.may_pass_search())
             }
-            (Request::CheckLeaseKeys { .. } | Request::CheckedKeepAlive { .. }, _) => {
-                self.may_pass_search()
-            }
+            (Request::CheckLeaseKeys { .. }, _) => self.may_pass_search(),
             (Request::Alarm(request), ReplyBody::Alarms(listed)) => {
                 let alarm = (request.alarm, request.member_id);
                 self.points.iter().any(|Point { control, .. }| match request.action() {

@@ -17,6 +17,7 @@ pub struct Release(u16);
 
 const V0_7: Release = Release::new(0, 7);
 const V0_8: Release = Release::new(0, 8);
+const V0_9: Release = Release::new(0, 9);
 
 /// The history of one kind of format, from [`Release::OLDEST`] on: each release that extended it,
 /// paired with the highest tag or version number that the release can read.
@@ -45,14 +46,15 @@ pub const MANIFESTS: Formats = &[(V0_7, 4), (V0_8, 5)];
 pub const IDENTITIES: Formats = &[(V0_7, 5)];
 
 impl Release {
-    pub const OWN: Release = V0_8;
+    pub const OWN: Release = V0_9;
 
-    /// The oldest release whose members can be in a cluster with members of this release, and whose
-    /// formats this release reads.
+    /// The only other release whose members can be in a cluster with members of this release, and
+    /// the one to which a cluster can downgrade.
+    pub const PREVIOUS: Release = V0_8;
+
+    /// The oldest release whose data this release reads. A cluster that starts on such data has that
+    /// cluster version until all its members are running.
     pub const OLDEST: Release = V0_7;
-
-    /// All releases that can be in a cluster, oldest first.
-    const ALL: &'static [Release] = &[V0_7, V0_8];
 
     /// The release whose formats this thread accepts: [`Release::OWN`], except inside
     /// [`Release::run`].
@@ -83,10 +85,10 @@ impl Release {
         Release(number)
     }
 
-    /// The previous release, to which a cluster can downgrade. `None` if that release would be
-    /// older than [`Release::OLDEST`].
-    pub fn previous(self) -> Option<Release> {
-        Release::ALL.iter().rev().find(|release| **release < self).copied()
+    /// The inverse of the [`Display`](fmt::Display) format.
+    pub fn parse(text: &str) -> Option<Release> {
+        let (major, minor) = text.split_once('.')?;
+        Some(Release::new(major.parse().ok()?, minor.parse().ok()?))
     }
 
     /// Whether the tag or version `number` of this kind of format may be used with this release as
@@ -97,11 +99,6 @@ impl Release {
 
     /// Whether this release knows the record and the message with which voters agree on a quota.
     pub fn has_cluster_quota(self) -> bool {
-        self >= V0_8
-    }
-
-    /// Whether this release understands the reply to a peer certificate that lacks its source address.
-    pub fn has_source_mismatch_reply(self) -> bool {
         self >= V0_8
     }
 
@@ -158,10 +155,10 @@ pub struct ClusterVersion {
 }
 
 impl ClusterVersion {
-    /// Whether the records that follow this version may have formats that [`Release::OLDEST`] cannot
+    /// Whether the records that follow this version may have formats that [`Release::PREVIOUS`] cannot
     /// read.
     pub fn may_have_newer_records(self) -> bool {
-        self.release > Release::OLDEST || self.downgrade == Downgrade::Begun
+        self.release > Release::PREVIOUS || self.downgrade == Downgrade::Begun
     }
 }
 
@@ -187,7 +184,8 @@ mod tests {
         let own = Release::OWN;
         assert!(env!("CARGO_PKG_VERSION").starts_with(&format!("{own}.")), "{own}");
         assert_eq!(Release::from_number(own.number()), own);
-        assert!(Release::ALL.is_sorted() && Release::ALL.contains(&Release::OLDEST));
+        assert_eq!(Release::parse(&own.to_string()), Some(own));
+        assert!(Release::OLDEST <= Release::PREVIOUS && Release::PREVIOUS < own);
     }
 
     #[test]

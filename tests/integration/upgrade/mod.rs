@@ -1,4 +1,4 @@
-//! Clusters with members of release 0.7.0: a rolling upgrade under load, a downgrade, and
+//! Clusters with members of the previous release: a rolling upgrade under load, a downgrade, and
 //! checkpoints that are copied between the releases. The suite `upgrade` builds that release from
 //! its commit, and passes it as `CORED_PREVIOUS`.
 //!
@@ -17,9 +17,12 @@ use crate::common::wait::{Stopwatch, wait_until};
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
 use crate::common::{Http, READY, TIMEOUT, binary, count, ctl};
-use crate::old_data;
+use cored_store::format_version::Release;
 use serde_json::{Value, json};
 use updates::Updates;
+
+const OWN: &str = "0.9";
+const PREVIOUS: &str = "0.8";
 
 fn previous_release() -> PathBuf {
     std::env::var_os("CORED_PREVIOUS").expect("see the first lines of this test").into()
@@ -28,7 +31,7 @@ fn previous_release() -> PathBuf {
 /// Starts three members, and stores values that are large enough for segments.
 fn start(binary: &Path) -> Cluster {
     let cluster = Cluster::start_three(binary, "http", |_| Vec::new());
-    wait_for_version(&cluster, "0.7");
+    wait_for_version(&cluster, PREVIOUS);
     write_large_values(&cluster, 0);
     cluster
 }
@@ -110,7 +113,7 @@ fn rotate_leadership(cluster: &Cluster, writers: &Writers) {
 }
 
 /// Has the members build checkpoints while clients write, until the checkpoints of all three have
-/// deltas, which 0.7 cannot read.
+/// deltas.
 fn write_deltas(cluster: &Cluster) {
     wait_until("all checkpoints have deltas", || {
         let has_deltas = |at: &usize| cluster.members[*at].place.deltas().is_some_and(|it| it > 0);
@@ -141,7 +144,7 @@ fn memory_limits() -> Vec<Cgroup> {
 }
 
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
-    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.7" }))
+    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": PREVIOUS }))
 }
 
 #[test]
@@ -167,7 +170,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
             "--peer-client-cert-auth".to_owned(),
         ]
     });
-    wait_for_version(&cluster, "0.7");
+    wait_for_version(&cluster, PREVIOUS);
     // A member enters its cgroup when it starts.
     for at in 0..groups.len() {
         stop(&mut cluster, at);
@@ -183,12 +186,12 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     writers.wait_for(200);
     writers.measure();
     for at in 0..3 {
-        assert_eq!(versions(&cluster, at), ["0.7", "0.7"]);
+        assert_eq!(versions(&cluster, at), [PREVIOUS, PREVIOUS]);
         stop(&mut cluster, at);
         restart(&mut cluster, at, &next);
         rotate_leadership(&cluster, &writers);
     }
-    wait_for_version(&cluster, "0.8");
+    wait_for_version(&cluster, OWN);
     write_large_values(&cluster, 1);
     writers.wait_for(200);
 
@@ -214,15 +217,14 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     (0..3).for_each(|at| print_checkpoint(&cluster, at));
     let stopwatch = Stopwatch::start();
     let (status, response) = downgrade(&cluster, "ENABLE");
-    assert_eq!((status, &response["version"]), (200, &json!("0.7")), "{response}");
+    assert_eq!((status, &response["version"]), (200, &json!(PREVIOUS)), "{response}");
     let (_, response) = downgrade(&cluster, "VALIDATE");
     assert_eq!(response["message"], "etcdserver: cluster has a downgrade job in progress");
-    wait_for_version(&cluster, "0.7");
+    wait_for_version(&cluster, PREVIOUS);
     println!("{:?} until all members had the older formats", stopwatch.read());
     (0..3).for_each(|at| print_checkpoint(&cluster, at));
     for at in 0..3 {
         stop(&mut cluster, at);
-        assert_eq!(cluster.members[at].place.deltas(), Some(0));
         restart(&mut cluster, at, &old);
         rotate_leadership(&cluster, &writers);
     }
@@ -258,7 +260,7 @@ fn take_over(standby: &Cluster) {
 #[ignore = "it needs another build"]
 fn a_cluster_is_upgraded_while_it_follows() {
     let (source, mut standby) = migration(&previous_release());
-    wait_for_version(&standby, "0.7");
+    wait_for_version(&standby, PREVIOUS);
     for at in 0..3 {
         standby.members[at].process.kill();
         standby.members[at].place.binary = binary();
@@ -266,7 +268,7 @@ fn a_cluster_is_upgraded_while_it_follows() {
         standby.wait_ready(at);
         write_large_values(&source, at + 1);
     }
-    wait_for_version(&standby, "0.8");
+    wait_for_version(&standby, OWN);
     take_over(&standby);
     (0..3).for_each(|at| check_large_values(&standby, at, 3));
 }
@@ -278,24 +280,32 @@ fn a_cluster_that_has_taken_over_is_downgraded() {
     take_over(&cluster);
     let (status, response) = downgrade(&cluster, "ENABLE");
     assert_eq!(status, 200, "{response}");
-    wait_for_version(&cluster, "0.7");
+    wait_for_version(&cluster, PREVIOUS);
     (0..3).for_each(|at| replace(&mut cluster, at, previous_release()));
     write_large_values(&cluster, 1);
 }
 
+/// The previous release can still return to the one before it, whose data this release opens.
 #[test]
 #[ignore = "it needs another build"]
-fn a_directory_that_was_downgraded_once_more_is_rejected() {
+fn a_cluster_with_the_oldest_formats_is_upgraded_in_one_restart() {
     let mut cluster = start(&previous_release());
-    let body = json!({ "action": "ENABLE", "version": "0.6" });
+    let oldest = Release::OLDEST.to_string();
+    let body = json!({ "action": "ENABLE", "version": oldest });
     assert_eq!(cluster.call(0, "/v3/maintenance/downgrade", &body).0, 200);
-    wait_for_version(&cluster, "0.6");
-    cluster.members[2].process.kill();
-    cluster.members[2].place.binary = binary();
-    cluster.restart(2);
-    let (status, output) = cluster.members[2].process.end();
-    assert_eq!(status.code(), Some(16), "{output}");
-    assert!(output.contains("has the cluster version 0.6"), "{output}");
+    wait_for_version(&cluster, &oldest);
+    write_large_values(&cluster, 1);
+    for member in &mut cluster.members {
+        member.process.kill();
+        member.place.binary = binary();
+    }
+    (0..3).for_each(|at| cluster.restart(at));
+    (0..3).for_each(|at| cluster.wait_ready(at));
+    (0..3).for_each(|at| check_large_values(&cluster, at, 1));
+    assert_eq!(downgrade(&cluster, "CANCEL").0, 200);
+    wait_for_version(&cluster, OWN);
+    write_large_values(&cluster, 2);
+    cluster.wait_equal();
 }
 
 /// A cluster logs no version until all its members have started once.
@@ -319,7 +329,7 @@ fn a_cluster_without_a_version_is_upgraded() {
     cluster.members[2].place.binary = binary();
     cluster.restart(2);
     cluster.wait_ready(2);
-    wait_for_version(&cluster, "0.8");
+    wait_for_version(&cluster, OWN);
     assert!(Http::connect(cluster.ports()[2]).get(&key).expect("a response") == Some(value));
     cluster.wait_equal();
 }
@@ -328,7 +338,7 @@ fn a_cluster_without_a_version_is_upgraded() {
 #[ignore = "it needs another build"]
 fn members_of_both_releases_copy_checkpoints_from_each_other() {
     for (senders, receiver) in [(previous_release(), binary()), (binary(), previous_release())] {
-        // One member keeps the cluster version at 0.7.
+        // One member keeps the cluster version from advancing.
         let mut cluster = start(&previous_release());
         for at in 0..2 {
             stop(&mut cluster, at);
@@ -339,7 +349,7 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
         write_large_values(&cluster, 1);
         cluster.members[2].process.kill();
         cluster.leader(&[0, 1]);
-        // 0.7 retains the entries of two checkpoints, and 0.8 one and a half times that flag.
+        // A member retains entries of one and a half times that flag.
         let missed = "x".repeat(700_000);
         for _ in 0..3 {
             Http::connect(cluster.ports()[0])
@@ -365,7 +375,7 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
         rotate_leadership(&cluster, &writers);
         write_large_values(&cluster, 2);
         writers.end(&cluster, &[0, 1, 2]);
-        assert!((0..3).all(|at| versions(&cluster, at) == ["0.7", "0.7"]));
+        assert!((0..3).all(|at| versions(&cluster, at) == [PREVIOUS, PREVIOUS]));
         cluster.wait_equal();
     }
 }
@@ -375,7 +385,7 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
 fn each_release_admits_an_empty_member_of_the_other_and_they_found_a_cluster_together() {
     let mut cluster =
         Cluster::start_three(&previous_release(), "http", |_| vec![AUTO_MEMBERSHIP.into()]);
-    wait_for_version(&cluster, "0.7");
+    wait_for_version(&cluster, PREVIOUS);
     write_large_values(&cluster, 0);
     let wipe = |cluster: &mut Cluster, at: usize| {
         cluster.members[at].process.kill();
@@ -397,13 +407,7 @@ fn each_release_admits_an_empty_member_of_the_other_and_they_found_a_cluster_tog
     (0..3).for_each(|at| cluster.restart(at));
     cluster.init(&[]).expect("the cluster is created");
     (0..3).for_each(|at| cluster.wait_ready(at));
-    wait_for_version(&cluster, "0.7");
+    wait_for_version(&cluster, PREVIOUS);
     write_large_values(&cluster, 0);
     cluster.wait_equal();
-}
-
-#[test]
-#[ignore = "it needs another build"]
-fn older_data_is_read_once_it_has_passed_through_the_previous_release() {
-    old_data::check_older_directory_through(&previous_release());
 }

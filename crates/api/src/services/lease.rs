@@ -153,18 +153,15 @@ impl Api {
             // For the copy of the forbidden ranges.
             let _held = caller.memory.reserve_for_renewal(bytes).await;
             let forbidden = self.forbidden(&who, Access::Write)?;
-            if !forbidden.ranges.is_empty() {
-                let renewal = request::CheckedKeepAlive { ids: ids.to_vec(), forbidden };
-                let Reply { revision, body } = self.queue.call(permit, renewal).await?;
-                // Otherwise the leases have only been checked.
-                if let ReplyBody::Ttls(ttls_s) = body {
-                    for (id, ttl_s) in ids.iter().zip(ttls_s) {
-                        respond(revision, *id, ttl_s);
-                    }
-                    return Ok(());
-                }
+            if forbidden.ranges.is_empty() {
+                return Ok(self.queue.keep_alive(permit, ids, respond).await?);
             }
-            Ok(self.queue.keep_alive(permit, ids, respond).await?)
+            let renewal = request::CheckedKeepAlive { ids: ids.to_vec(), forbidden };
+            let Reply { revision, body: ttls_s } = self.queue.call(permit, renewal).await?;
+            for (id, ttl_s) in ids.iter().zip(ttls_s) {
+                respond(revision, *id, ttl_s);
+            }
+            Ok(())
         };
         self.retry_if_outdated(caller, renew).await
     }

@@ -137,8 +137,10 @@ impl Api {
             let text = "this cluster cannot be downgraded before it has taken over from its source";
             return Err(Status::fixed(Code::FailedPrecondition, text));
         } else {
-            let is_named = |it: &Release| [it.to_string(), format!("{it}.0")].contains(text);
-            let to = release.previous().filter(is_named).ok_or(Status::INVALID_DOWNGRADE_TARGET)?;
+            let to = Release::PREVIOUS;
+            if release != Release::OWN || ![to.to_string(), format!("{to}.0")].contains(text) {
+                return Err(Status::INVALID_DOWNGRADE_TARGET);
+            }
             if action == DowngradeAction::Enable {
                 self.call_as_root(call, Request::Downgrade { to: Some(to) }).await?;
                 release = to;

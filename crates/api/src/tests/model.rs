@@ -199,9 +199,9 @@ impl Model {
                 forbidden.check(&held)?;
                 ReplyBody::Done
             }
-            // As in a cluster of release 0.6.
             Request::CheckedKeepAlive { ids, forbidden } => {
-                return self.request(Request::CheckLeaseKeys { leases: Some(ids), forbidden });
+                self.request(Request::CheckLeaseKeys { leases: Some(ids.clone()), forbidden })?;
+                return self.request(Request::LeaseKeepAlive { ids });
             }
             Request::Auth { by, command } => {
                 self.auth.check_admin(by.as_ref())?;

@@ -259,8 +259,9 @@ pub(crate) fn check_release(config: &Config) -> Result<(), Error> {
     let Some(identity) = read_identity(&OsFileSystem, &path)? else { return Ok(()) };
     let text = fs::read_to_string(path.join(IDENTITY)).map_err(Error::directory(&path))?;
     let writer = text.lines().find_map(|line| line.strip_prefix("release: "));
+    let writer = writer.and_then(Release::parse);
     // A new member may stop while it applies an old part of the log, with the version of that time.
-    if writer == Some(&Release::OWN.to_string()) {
+    if writer > Some(Release::OLDEST) {
         return Ok(());
     }
     let directory = path.join(checkpoints::DIRECTORY);
@@ -279,7 +280,7 @@ pub(crate) fn check_release(config: &Config) -> Result<(), Error> {
         version = logs::cluster_version(&identity, &config.wal_dir)?.or(version);
     }
     let found = version.unwrap_or_default().release;
-    if found.is_supported() || version.is_none() && writer == Some(&Release::OLDEST.to_string()) {
+    if found.is_supported() || version.is_none() && writer == Some(Release::OLDEST) {
         return Ok(());
     }
     Err(Error::OlderRelease { path, what: format!("the cluster version {found}") })

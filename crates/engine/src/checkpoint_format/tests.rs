@@ -63,7 +63,7 @@ fn a_manifest_round_trips() {
 }
 
 #[test]
-fn the_previous_release_reads_only_a_manifest_without_a_term() {
+fn the_oldest_release_reads_only_a_manifest_without_a_term() {
     let decode = |manifest: &Manifest| Release::OLDEST.run(|| Manifest::decode(&manifest.encode()));
     let mut older = Manifest { term: None, ..manifest() };
     older.contents.deltas.clear();

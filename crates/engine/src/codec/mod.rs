@@ -176,16 +176,6 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     if matches!(message, PeerMessage::Quota(_)) && !release.has_cluster_quota() {
         return;
     }
-    if let PeerMessage::Forward {
-        requester,
-        request: new @ Request::CheckedKeepAlive { ids, forbidden },
-    } = message
-        && !release.knows(REQUESTS, new.tag())
-    {
-        let request =
-            Request::CheckLeaseKeys { leases: Some(ids.clone()), forbidden: Arc::clone(forbidden) };
-        return encode(out, &PeerMessage::Forward { requester: *requester, request }, release);
-    }
     let tag_at = out.len();
     message.put(out);
     release.check(MESSAGES, out[tag_at]);

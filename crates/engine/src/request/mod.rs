@@ -372,7 +372,6 @@ impl ReplyBody {
                 Request::LeaseKeepAlive { ids } | Request::CheckedKeepAlive { ids, .. },
                 ReplyBody::Ttls(all),
             ) => all.len() == ids.len(),
-            (Request::CheckedKeepAlive { .. }, body) => matches!(body, ReplyBody::Done),
             _ => request.has_reply_type(self),
         }
     }

@@ -93,10 +93,9 @@ requests! {
         /// Check that none of the leases has a forbidden key. `None` checks all leases.
         CheckLeaseKeys { leases: Option<Vec<LeaseId>>, forbidden: Arc<ForbiddenKeys> }
             -> (), Leader, None;
-        /// `CheckLeaseKeys`, and if that passes `LeaseKeepAlive`, whose reply it then has. A cluster
-        /// of release 0.6 may only do the check, and reply with [`ReplyBody::Done`].
+        /// `CheckLeaseKeys`, and if that passes `LeaseKeepAlive`, whose reply it then has.
         CheckedKeepAlive { ids: Vec<LeaseId>, forbidden: Arc<ForbiddenKeys> }
-            -> ReplyBody, Leader, None;
+            -> Vec<i64>, Leader, None;
         /// Compute etcd's HashKV digest. Revision 0 means the current one.
         HashKv { revision: i64 } -> HashReply, ThisSlowly, None;
         /// etcd's `Maintenance.Hash`. Here it is the HashKV digest at the current revision.

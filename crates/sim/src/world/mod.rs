@@ -170,7 +170,7 @@ impl World {
         let members = configuration.members.iter().map(|pb::Member { id, .. }| {
             let sizes = if plan.load { sizes } else { sizes.vary(&mut random) };
             let mut member = Member::new(*id, &configuration, lanes, sizes, &mut random);
-            member.binary = if plan.releases { Release::OLDEST } else { Release::OWN };
+            member.binary = if plan.releases { Release::PREVIOUS } else { Release::OWN };
             member
         });
         let members = members.collect();

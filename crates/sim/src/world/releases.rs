@@ -66,11 +66,11 @@ impl World {
         if older.is_empty() && (is_newer || has_enabled && !is_converted) && makes_mistake {
             let member = self.any_of(&newer);
             self.members[member].is_too_early = true;
-            self.replace(member, Release::OLDEST);
+            self.replace(member, Release::PREVIOUS);
         } else if older.is_empty() && is_newer {
             if let Some(client) = self.clients.iter().position(Option::is_none) {
                 self.operator = Operator { is_downgrading: true, has_enabled: true };
-                self.send_request(client, Request::Downgrade { to: Some(Release::OLDEST) });
+                self.send_request(client, Request::Downgrade { to: Some(Release::PREVIOUS) });
             }
         } else if !is_downgrading && !older.is_empty() {
             if makes_mistake && !newer.is_empty() {
@@ -81,7 +81,7 @@ impl World {
             }
         } else if is_downgrading
             && (newer.is_empty() || has_enabled)
-            && all(&|member| member.has_version(Release::OLDEST))
+            && all(&|member| member.has_version(Release::PREVIOUS))
         {
             // The downgrade is also over if the only member was downgraded too early, and others
             // have joined since.
@@ -89,7 +89,7 @@ impl World {
         } else if is_downgrading && !newer.is_empty() && (is_converted || !older.is_empty()) {
             let member = self.any_of(&newer);
             if !has_enabled || self.members[member].is_converted() {
-                self.replace(member, Release::OLDEST);
+                self.replace(member, Release::PREVIOUS);
             }
         }
     }
@@ -123,7 +123,7 @@ impl World {
                 members.all(|member| member.has_version(release) && member.release == release)
             };
             was_newer |= has(Release::OWN);
-            if was_newer && has(Release::OLDEST) {
+            if was_newer && has(Release::PREVIOUS) {
                 return self.downgrade_lagging_member();
             }
             self.operate(false);
@@ -163,7 +163,7 @@ impl World {
             return Ok(());
         }
         let grant = Request::LeaseGrant { id: LeaseId(1), ttl_s: 30, user: None };
-        for request in [grant, Request::Downgrade { to: Some(Release::OLDEST) }] {
+        for request in [grant, Request::Downgrade { to: Some(Release::PREVIOUS) }] {
             self.send_request_to((leader, 0), 0, request);
             self.work_until("a request gets no response", |world| world.clients[0].is_none())?;
         }
@@ -173,7 +173,7 @@ impl World {
         };
         if self.work_a_while(is_ready)? && self.leader() == Some(leader) {
             self.isolate(lagging);
-            self.members[lagging].binary = Release::OLDEST;
+            self.members[lagging].binary = Release::PREVIOUS;
             self.crash(lagging, Crash::Kill);
             // The member misses an entry, so the leader resumes after its last acknowledgement.
             self.send_request_to(

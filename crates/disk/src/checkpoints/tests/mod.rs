@@ -208,7 +208,7 @@ pub(super) fn write(
     finish(checkpoints, build)
 }
 
-/// Like [`write`], but in the previous release's format, which has no deltas.
+/// Like [`write`], but in the oldest release's format, which has no deltas.
 pub(super) fn rewrite(
     checkpoints: &mut Checkpoints,
     keys: impl IntoIterator<Item = usize>,

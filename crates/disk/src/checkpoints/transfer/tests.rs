@@ -139,7 +139,7 @@ fn an_upload_does_not_keep_an_outdated_index_in_memory() {
 fn a_member_of_the_older_release_waits_for_a_checkpoint_in_its_format() {
     let (_disk, mut own) = TestDirectory::with(10);
     let request = Request::new(JOIN, Position::START);
-    let mut upload = sender_of(&own).upload(request, Release::OLDEST, 0);
+    let mut upload = sender_of(&own).upload(request, Release::PREVIOUS, 0);
     assert!(matches!(upload.step(0), Ok(UploadStep::Wait { .. })));
     rewrite(&mut own, [0], 2).expect("a checkpoint");
     let Ok(UploadStep::Send(head)) = upload.step(0) else { panic!("it still waits") };

@@ -4,17 +4,17 @@
 //!
 //! ```text
 //! state          condition                                 next state
-//! 0.7            all members are up and support 0.8     ─▶ 0.8
-//! 0.8            an operator downgrades to 0.7          ─▶ 0.7 begun
-//! 0.7 begun      in effect on all cores of the leader   ─▶ 0.7 written
-//! 0.7 written    all members run release 0.7            ─▶ 0.7
-//! either stage   an operator cancels the downgrade      ─▶ 0.7
+//! 0.8            all members are up and support 0.9     ─▶ 0.9
+//! 0.9            an operator downgrades to 0.8          ─▶ 0.8 begun
+//! 0.8 begun      in effect on all cores of the leader   ─▶ 0.8 written
+//! 0.8 written    all members run release 0.8            ─▶ 0.8
+//! either stage   an operator cancels the downgrade      ─▶ 0.8
 //! ```
 //!
 //! During a downgrade, each member also writes a [`checkpoint`](crate::engine::checkpoint) without
 //! the newer formats. The member also evicts the log entries from before `written`, which may be in
 //! the newer formats. A peer that still needs those entries copies a checkpoint instead. Both
-//! also happen after a cancellation, because the version stays 0.7 while a member is absent.
+//! also happen after a cancellation, because the version stays 0.8 while a member is absent.
 
 use std::collections::BTreeMap;
 
@@ -74,12 +74,11 @@ impl VersionChanges {
     ) {
         let current = self.logged.unwrap_or(core.control.version);
         let next = match to {
-            // The API has rejected this. The previous release does not open a standby's directory
-            // that this release has created.
+            // The API has rejected this.
             Some(_) if core.control.standby.is_active => {
                 return core.reply_state(origin, Err(Error::Timeout));
             }
-            Some(to) if to.is_supported() && to < Release::OWN && to <= current.release => {
+            Some(to) if to == Release::PREVIOUS && to <= current.release => {
                 ClusterVersion { release: to, downgrade: Downgrade::Begun }
             }
             // A member of the previous release offers a downgrade to the one before its own. It

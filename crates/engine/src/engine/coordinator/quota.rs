@@ -16,7 +16,6 @@
 
 use std::collections::BTreeMap;
 
-use cored_store::format_version::Release;
 use cored_store::redo::Control;
 
 use super::Coordinator;
@@ -52,11 +51,8 @@ impl Coordinator {
 
     fn report_quota(&mut self, core: &Core, bytes: i64, fx: &mut Effects) {
         let Some(leader) = core.lanes[0].group.leader() else { return };
-        // A member that lags may not know yet that the cluster was downgraded.
-        let release = self.releases.get(&leader).copied();
-        let can_receive =
-            leader != core.members.id && release.is_some_and(Release::has_cluster_quota);
-        if can_receive && core.members.has_vote() && core.now_ms() >= self.quota_report_at_ms {
+        let is_due = core.now_ms() >= self.quota_report_at_ms;
+        if is_due && leader != core.members.id && core.members.has_vote() {
             self.quota_report_at_ms = core.now_ms() + REPORT_INTERVAL_MS;
             fx.peers.push((leader, PeerMessage::Quota(bytes)));
         }

@@ -17,7 +17,7 @@ fn upgraded() -> Node {
 fn downgrade_through(node: &mut Node, stages: [Downgrade; 2]) {
     for downgrade in stages {
         let version =
-            redo::Control::Version(ClusterVersion { release: Release::OLDEST, downgrade });
+            redo::Control::Version(ClusterVersion { release: Release::PREVIOUS, downgrade });
         node.engines[0].apply_control(&version, &mut Effects::default());
     }
 }
@@ -60,7 +60,7 @@ fn a_canceled_downgrade_still_converts_the_members_data() {
 #[test]
 fn a_member_has_the_newer_formats_before_it_learns_of_a_downgrade() {
     let mut node = following(None);
-    for (release, has_newer_formats) in [(Release::OLDEST, false), (Release::OWN, true)] {
+    for (release, has_newer_formats) in [(Release::PREVIOUS, false), (Release::OWN, true)] {
         node.engines[0].core.control.version.release = release;
         assert_eq!(node.engines[0].stats().has_newer_formats, has_newer_formats);
     }

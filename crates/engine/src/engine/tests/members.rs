@@ -168,12 +168,12 @@ fn a_downgrade_to_an_unsupported_release_is_not_logged() {
     node.tick(100);
     let before = node.engines[0].version();
     assert_eq!(before.release, Release::OWN);
-    for number in [1, Release::OLDEST.number() - 1, Release::OWN.number(), u16::MAX] {
+    for number in [1, Release::OLDEST.number(), Release::OWN.number(), u16::MAX] {
         let to = Some(Release::from_number(number));
         node.call(0, Request::Downgrade { to }).expect_err("rejected");
         assert_eq!(node.engines[0].version(), before);
     }
-    node.call(0, Request::Downgrade { to: Some(Release::OLDEST) }).expect("supported");
+    node.call(0, Request::Downgrade { to: Some(Release::PREVIOUS) }).expect("supported");
 }
 
 #[test]

@@ -173,7 +173,7 @@ impl CheckpointDirector {
     /// Whether this member may have data that the previous release cannot read. `releases` has the
     /// release that each member runs, by member ID.
     pub fn has_newer_formats(&self, core: &Core, releases: &BTreeMap<u64, Release>) -> bool {
-        if core.release() > Release::OLDEST {
+        if core.release() > Release::PREVIOUS {
             return true;
         }
         !self.is_converted
