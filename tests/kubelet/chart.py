@@ -238,24 +238,24 @@ def releases():
         wait(f"uploads to {prefix}", lambda: len(STORE.names(prefix)) > count + 1)
 
     def has_delta(name, pod):
-        """Takes a backup, which starts with a checkpoint. 0.7 cannot read a checkpoint that has a delta."""
+        """Takes a backup, which starts with a checkpoint."""
         connection = RELEASE.connect(pod["status"]["podIP"])
         connection.request("POST", "/v3/maintenance/snapshot", "{}")
         connection.getresponse().read()
         deltas = re.findall(r"created a checkpoint.*deltas\W+(\d+)", kubectl("logs", name))
         return deltas and deltas[-1] != "0"
 
-    check("0.7", "0.7")
+    check("0.8", "0.8")
     check_archiver("upgraded")
     began = time.monotonic()
     upgrade(f"image.tag=test,backup.url=s3://{BUCKET}/upgraded", "--wait")
-    check("0.8", "0.8")
+    check("0.9", "0.9")
     check_archiver("upgraded")
     wait("all checkpoints have deltas", lambda: all(has_delta(*it) for it in pods().items()))
-    kubectl("exec", "kv-0", "--", "coredctl", "downgrade", "enable", "0.7")
-    check("0.8", "0.7")
+    kubectl("exec", "kv-0", "--", "coredctl", "downgrade", "enable", "0.8")
+    check("0.9", "0.8")
     upgrade(f"image.tag=previous,backup.url=s3://{BUCKET}/downgraded", "--wait", chart=previous_chart)
-    check("0.7", "0.7")
+    check("0.8", "0.8")
     check_archiver("downgraded")
     print(f"the longest pause of the upgrade and the downgrade was {RELEASE.longest_pause(began):.1f} s")
 
