@@ -4,10 +4,6 @@ members: 3
 # The prefix of all names. By default it is the release's name, or RELEASE-cored in a subchart.
 fullnameOverride: ""
 
-# Gives each member of a new cluster a service, so that its address never changes. The chart of 0.4 had none, which
-# `helm upgrade` detects. With other tools, or to reuse the volumes of such a cluster, set it to false.
-memberServices: true
-
 image:
   # Push the release image to your own registry; see release/README.md.
   repository: registry.example/cored

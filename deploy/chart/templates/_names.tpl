@@ -20,15 +20,8 @@ app.kubernetes.io/instance: {{ include "cored.name" . }}
 
 {{- define "cored.endpoint" }}{{ include "cored.scheme" . }}://{{ include "cored.name" . }}-client.{{ .Release.Namespace }}.svc:2379{{ end }}
 
-{{/* What follows a member's name in its host name. Peer URLs identify members, so an installed cluster keeps its own. */}}
-{{- define "cored.domain" -}}
-{{- $name := include "cored.name" . }}
-{{- $ofPods := printf "%s.%s.svc" $name .Release.Namespace }}
-{{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- if $old }}{{ dig "metadata" "annotations" "cored/domain" $ofPods $old }}
-{{- else if .Values.memberServices }}{{ .Release.Namespace }}.svc
-{{- else }}{{ $ofPods }}{{ end }}
-{{- end }}
+{{/* What follows a member's name in its host name, which is that of the member's service. */}}
+{{- define "cored.domain" }}{{ .Release.Namespace }}.svc{{ end }}
 
 {{- define "cored.roster" -}}
 {{- $domain := include "cored.domain" . }}

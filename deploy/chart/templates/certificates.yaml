@@ -36,12 +36,6 @@ spec:
 {{- $data = dict "ca.crt" ($ca.Cert | b64enc) "tls.crt" ($member.Cert | b64enc) "tls.key" ($member.Key | b64enc) }}
 {{- $data = merge $data (dict "client.crt" ($client.Cert | b64enc) "client.key" ($client.Key | b64enc)) }}
 {{- end }}
-{{- /* The chart of 0.4 named only the first members. A host name is plain text in the decoded certificate. */}}
-{{- $last := printf "%s-%d.%s" $name (sub .Values.members 1) (include "cored.domain" .) }}
-{{- $decoded := regexFind "[A-Za-z0-9+/=]{100,}" (get $data "tls.crt" | b64dec | nospace) | b64dec }}
-{{- if not (contains $last $decoded) }}
-{{- fail (printf "The certificate in %s lacks the host %s. Provide another with tls.secret." (include "cored.secret" .) $last) }}
-{{- end }}
 apiVersion: v1
 kind: Secret
 metadata:

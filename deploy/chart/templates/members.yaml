@@ -22,6 +22,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "cored.labels" . | nindent 4 }}
   annotations:
+    # After a downgrade, the chart of 0.8 derives the peer URLs from this.
     cored/domain: {{ $domain }}
 spec:
   serviceName: {{ $name }}

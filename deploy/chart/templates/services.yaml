@@ -13,7 +13,6 @@ spec:
     - { name: client, port: 2379 }
     - { name: peer, port: 2380 }
     - { name: metrics, port: 2381 }
-{{- if eq (include "cored.domain" .) (printf "%s.svc" .Release.Namespace) }}
 {{- range $i := until 5 }}
 ---
 # An address that outlives the pod, so that no peer waits for a DNS cache. Caches also remember that a name does not exist, so
@@ -29,7 +28,6 @@ spec:
   ports:
     - { name: client, port: 2379 }
     - { name: peer, port: 2380 }
-{{- end }}
 {{- end }}
 ---
 # For clients: any member that is ready.
