@@ -43,8 +43,8 @@ compaction: 1h
 # Extra flags, for example ["--quota-backend-bytes=8589934592"].
 flags: []
 
-# Whether a job creates the cluster: an empty one during the installation only, or one from `restore.url`. With tools that only
-# render templates, every change is an installation, so set it to false once the cluster exists.
+# Whether a job creates the cluster: from `restore.url`, or else an empty one during `helm install`. Tools that only render
+# templates never create an empty one; deploy/README.md has the command.
 init: true
 
 # Starts a new cluster from the archive at this s3:// URL. It has no effect while any member has data.

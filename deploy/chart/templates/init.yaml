@@ -1,7 +1,13 @@
 {{- $name := include "cored.name" . }}
-{{- /* An upgrade may repair an installation that has not created its cluster yet. No other creates an empty one. */}}
-{{- $installs := .Release.IsInstall }}
-{{- range dig "items" list (lookup "batch/v1" "Job" .Release.Namespace "") }}
+{{- /*
+If all volumes are lost, the members look like those of a new cluster, and an empty one would hide the loss. So only an
+installation that sees no earlier one creates an empty cluster. `helm template` and Argo CD call every rendering an
+installation, but they see nothing: their lookups return an empty map, whereas Kubernetes returns a list even without items.
+*/}}
+{{- $jobs := lookup "batch/v1" "Job" .Release.Namespace "" }}
+{{- $installs := and .Release.IsInstall $jobs (not (lookup "apps/v1" "StatefulSet" .Release.Namespace $name)) }}
+{{- /* An upgrade may repair an installation that has not created its cluster yet. */}}
+{{- range dig "items" list $jobs }}
 {{- $isOwn := eq (dig "metadata" "annotations" "cored/installs" "" .) $name }}
 {{- if and $isOwn (not (dig "status" "succeeded" 0 .)) (not (dig "metadata" "deletionTimestamp" "" .)) }}{{ $installs = true }}{{ end }}
 {{- end }}
@@ -15,7 +21,8 @@ metadata:
   labels:
     {{- include "cored.labels" . | nindent 4 }}
     app.kubernetes.io/component: init
-  {{- if $installs }}
+  {{- /* A restore that has failed must not turn into an empty cluster when an upgrade omits its URL. */}}
+  {{- if not .Values.restore.url }}
   annotations:
     cored/installs: {{ $name | quote }}
   {{- end }}
