@@ -62,13 +62,16 @@ s3:
   secret: ""
   # Or a service account that has a role in AWS.
   serviceAccount: ""
-  # Encrypts the objects: a secret whose key `key` has the output of `age-keygen`. Keep a copy outside this cluster.
+  # Encrypts the objects, which `backup.url` requires: a secret whose key `key` has the output of `age-keygen`. Keep a
+  # copy outside this cluster, because no backup can be restored without it.
   keySecret: ""
 
 # Runs `coredctl archive`, from which any moment of the last days can be restored.
 backup:
   # s3://BUCKET/PREFIX. No other cluster may use it, except one that was restored from it in place of this one.
   url: ""
+  # Allows a URL without `s3.keySecret`. Whoever can read the bucket can then read all keys and password hashes.
+  unencrypted: false
   keep: 7d
   # Also for the jobs that create and resize the cluster.
   resources:

@@ -1,5 +1,8 @@
 {{- $name := include "cored.name" . }}
 {{- $url := .Values.backup.url }}
+{{- if and $url (not .Values.s3.keySecret) (not .Values.backup.unencrypted) }}
+{{- fail "A backup has every key and password hash, so backup.url needs an encryption key: set s3.keySecret. An archive cannot change its key, so an existing one needs a new backup.url too. To upload without encryption, set backup.unencrypted=true." }}
+{{- end }}
 {{- if or $url .Values.backup.enabled }}
 {{- if not $url }}
 apiVersion: v1
