@@ -19,7 +19,9 @@ tls:
   # ten-year certificates on first installation and keeps them on upgrades. That needs `helm install`: tools that
   # only render templates would generate new ones each time.
   secret: ""
-  # Or a cert-manager issuer, as { kind: Issuer, name: NAME }. It must use a dedicated CA.
+  # With `secret`, backups need a second one: the same files, for a client with the common name `archiver`.
+  archiverSecret: ""
+  # Instead of both, a cert-manager issuer, as { kind: Issuer, name: NAME }. It must use a dedicated CA.
   issuer: {}
 
 storage:
@@ -80,9 +82,9 @@ backup:
   enabled: false
   size: 20Gi
   class: ""
-  # If authentication is enabled, the archiver and a resize need a user with the root role. With `tls`, that is the
-  # certificate's common name: `coredctl user add cored --no-password` and `coredctl user grant-role cored root`. For
-  # another user, give the name of a secret whose key `user` contains NAME:PASSWORD.
+  # If authentication is enabled, the archiver and a resize need a user with the root role. With `tls`, those are the
+  # common names of their certificates, `archiver` and `cored`. For another user, give the name of a secret whose key
+  # `user` contains NAME:PASSWORD.
   userSecret: ""
 
 # These need the Prometheus operator; the dashboard needs Grafana's sidecar.

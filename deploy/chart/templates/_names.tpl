@@ -18,6 +18,8 @@ app.kubernetes.io/instance: {{ include "cored.name" . }}
 
 {{- define "cored.secret" }}{{ .Values.tls.secret | default (printf "%s-tls" (include "cored.name" .)) }}{{ end }}
 
+{{- define "cored.archiverSecret" }}{{ .Values.tls.archiverSecret | default (printf "%s-archiver" (include "cored.name" .)) }}{{ end }}
+
 {{- define "cored.endpoint" }}{{ include "cored.scheme" . }}://{{ include "cored.name" . }}-client.{{ .Release.Namespace }}.svc:2379{{ end }}
 
 {{/* What follows a member's name in its host name, which is that of the member's service. */}}

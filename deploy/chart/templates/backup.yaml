@@ -4,6 +4,10 @@
 {{- fail "A backup has every key and password hash, so backup.url needs an encryption key: set s3.keySecret. An archive cannot change its key, so an existing one needs a new backup.url too. To upload without encryption, set backup.unencrypted=true." }}
 {{- end }}
 {{- if or $url .Values.backup.enabled }}
+{{- $lacksCertificate := and .Values.tls.secret (not .Values.tls.archiverSecret) }}
+{{- if and .Values.tls.enabled (or $lacksCertificate (eq (include "cored.archiverSecret" .) (include "cored.secret" .))) }}
+{{- fail "The archiver must not have the members' key. Set tls.archiverSecret to a secret with a client certificate for the common name archiver." }}
+{{- end }}
 {{- if not $url }}
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -77,7 +81,10 @@ spec:
             - { name: key, mountPath: /etc/cored-backup, readOnly: true }
             {{- end }}
       volumes:
-        {{- include "cored.volumes" . | nindent 8 }}
+        - { name: tmp, emptyDir: {} }
+        {{- if .Values.tls.enabled }}
+        - { name: certificates, secret: { secretName: {{ include "cored.archiverSecret" . | quote }} } }
+        {{- end }}
         {{- if not $url }}
         - { name: backup, persistentVolumeClaim: { claimName: {{ $name }}-backup } }
         {{- else if .Values.s3.keySecret }}

@@ -1,6 +1,7 @@
 {{- $name := include "cored.name" . }}
 {{- if and .Values.tls.enabled (not .Values.tls.secret) }}
 {{- $hosts := include "cored.hosts" . | fromJsonArray }}
+{{- $issuesForArchiver := and (or .Values.backup.url .Values.backup.enabled) (not .Values.tls.archiverSecret) }}
 {{- if .Values.tls.issuer }}
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -26,6 +27,19 @@ spec:
   commonName: client
   usages: [client auth]
   issuerRef: {{- toYaml .Values.tls.issuer | nindent 4 }}
+{{- if $issuesForArchiver }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-archiver
+  labels: {{- include "cored.labels" . | nindent 4 }}
+spec:
+  secretName: {{ include "cored.archiverSecret" . }}
+  commonName: archiver
+  usages: [client auth]
+  issuerRef: {{- toYaml .Values.tls.issuer | nindent 4 }}
+{{- end }}
 {{- else }}
 {{- $old := lookup "v1" "Secret" .Release.Namespace (include "cored.secret" .) }}
 {{- $data := $old.data }}
@@ -35,6 +49,16 @@ spec:
 {{- $client := genSignedCert "client" list list 3650 $ca }}
 {{- $data = dict "ca.crt" ($ca.Cert | b64enc) "tls.crt" ($member.Cert | b64enc) "tls.key" ($member.Key | b64enc) }}
 {{- $data = merge $data (dict "client.crt" ($client.Cert | b64enc) "client.key" ($client.Key | b64enc)) }}
+{{- end }}
+{{- /*
+No CA's key is stored, so an installed CA cannot sign another certificate. The archiver's therefore has its own CA, which is
+appended to ca.crt. Members reload that file without a restart, and all other certificates stay valid.
+*/}}
+{{- if not (hasKey $data "archiver.crt") }}
+{{- $ca := genCA "archiver-authority" 3650 }}
+{{- $archiver := genSignedCert "archiver" list list 3650 $ca }}
+{{- $authorities := printf "%s\n%s" (get $data "ca.crt" | b64dec | trim) $ca.Cert }}
+{{- $data = merge (dict "ca.crt" ($authorities | b64enc) "archiver.crt" ($archiver.Cert | b64enc) "archiver.key" ($archiver.Key | b64enc)) $data }}
 {{- end }}
 apiVersion: v1
 kind: Secret
@@ -55,5 +79,18 @@ data:
   ca.crt: {{ get $data "ca.crt" }}
   tls.crt: {{ get $data "client.crt" }}
   tls.key: {{ get $data "client.key" }}
+{{- if $issuesForArchiver }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "cored.archiverSecret" . }}
+  labels: {{- include "cored.labels" . | nindent 4 }}
+type: kubernetes.io/tls
+data:
+  ca.crt: {{ get $data "ca.crt" }}
+  tls.crt: {{ get $data "archiver.crt" }}
+  tls.key: {{ get $data "archiver.key" }}
+{{- end }}
 {{- end }}
 {{- end }}
