@@ -1,7 +1,7 @@
 {{/* Names and URLs. Each takes the root context. Helm shares templates with a parent chart, hence the prefix. */}}
 
 {{- define "cored.name" -}}
-{{- if .Values.fullnameOverride }}{{ .Values.fullnameOverride }}
+{{- if .Values.fullnameOverride }}{{ include "cored.text" .Values.fullnameOverride }}
 {{- else if contains "/charts/" .Template.BasePath }}{{ .Release.Name }}-{{ .Chart.Name }}
 {{- else }}{{ .Release.Name }}{{ end }}
 {{- end }}
@@ -11,14 +11,14 @@
 
 {{- define "cored.labels" -}}
 app.kubernetes.io/name: cored
-app.kubernetes.io/instance: {{ include "cored.name" . }}
+app.kubernetes.io/instance: {{ include "cored.name" . | quote }}
 {{- end }}
 
 {{- define "cored.scheme" }}{{ if .Values.tls.enabled }}https{{ else }}http{{ end }}{{ end }}
 
-{{- define "cored.secret" }}{{ .Values.tls.secret | default (printf "%s-tls" (include "cored.name" .)) }}{{ end }}
+{{- define "cored.secret" }}{{ include "cored.text" .Values.tls.secret | default (printf "%s-tls" (include "cored.name" .)) }}{{ end }}
 
-{{- define "cored.archiverSecret" }}{{ .Values.tls.archiverSecret | default (printf "%s-archiver" (include "cored.name" .)) }}{{ end }}
+{{- define "cored.archiverSecret" }}{{ include "cored.text" .Values.tls.archiverSecret | default (printf "%s-archiver" (include "cored.name" .)) }}{{ end }}
 
 {{- define "cored.endpoint" }}{{ include "cored.scheme" . }}://{{ include "cored.name" . }}-client.{{ .Release.Namespace }}.svc:2379{{ end }}
 

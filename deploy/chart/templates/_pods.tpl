@@ -14,12 +14,12 @@ securityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: { type: RuntimeDefault }
-nodeSelector: {{- toYaml .Values.nodeSelector | nindent 2 }}
+nodeSelector: {{- include "cored.textMap" .Values.nodeSelector | nindent 2 }}
 tolerations: {{- toYaml .Values.tolerations | nindent 2 }}
 {{- end }}
 
 {{- define "cored.container" -}}
-image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+image: {{ .Values.image.repository }}:{{ include "cored.text" .Values.image.tag | default .Chart.AppVersion }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false
@@ -30,7 +30,7 @@ securityContext:
 {{- define "cored.volumes" -}}
 - { name: tmp, emptyDir: {} }
 {{- if .Values.tls.enabled }}
-- { name: certificates, secret: { secretName: {{ include "cored.secret" . }} } }
+- { name: certificates, secret: { secretName: {{ include "cored.secret" . | quote }} } }
 {{- end }}
 {{- end }}
 
@@ -55,12 +55,12 @@ securityContext:
 {{ include "cored.tlsVariables" . }}
 {{- with .Values.backup.userSecret }}
 - name: ETCDCTL_USER
-  valueFrom: { secretKeyRef: { name: {{ . }}, key: user } }
+  valueFrom: { secretKeyRef: { name: {{ include "cored.quote" . }}, key: user } }
 {{- end }}
 {{- end }}
 
 {{- define "cored.s3Variables" -}}
 {{- range $name, $value := .Values.s3.env }}
-- { name: {{ $name }}, value: {{ $value | quote }} }
+- { name: {{ $name }}, value: {{ include "cored.quote" $value }} }
 {{- end }}
 {{- end }}

@@ -20,10 +20,10 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   {{- with .Values.backup.class }}
-  storageClassName: {{ . }}
+  storageClassName: {{ include "cored.quote" . }}
   {{- end }}
   resources:
-    requests: { storage: {{ .Values.backup.size }} }
+    requests: { storage: {{ include "cored.quote" .Values.backup.size }} }
 ---
 {{- end }}
 apiVersion: apps/v1
@@ -37,14 +37,14 @@ spec:
   strategy: { type: Recreate }
   # Not the members' labels, so that their services do not select this pod.
   selector:
-    matchLabels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name }} }
+    matchLabels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name | quote }} }
   template:
     metadata:
-      labels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name }} }
+      labels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name | quote }} }
     spec:
       {{- include "cored.pod" . | nindent 6 }}
       {{- with .Values.s3.serviceAccount }}
-      serviceAccountName: {{ . }}
+      serviceAccountName: {{ include "cored.quote" . }}
       {{- end }}
       initContainers:
         # A new archive fails without a cluster, and Kubernetes would delay each restart further.
@@ -62,7 +62,7 @@ spec:
             - archive
             {{- /* /backup/archive may hold an archive of 0.6, which cannot be continued. */}}
             - {{ $url | default "/backup/incarnations" | quote }}
-            - --keep={{ .Values.backup.keep }}
+            - --keep={{ include "cored.text" .Values.backup.keep }}
             {{- if and $url .Values.s3.keySecret }}
             - --key-file=/etc/cored-backup/key
             {{- end }}
@@ -70,7 +70,7 @@ spec:
             {{- include "cored.clientVariables" . | nindent 12 }}
             {{- include "cored.s3Variables" . | nindent 12 }}
           {{- with .Values.s3.secret }}
-          envFrom: [secretRef: { name: {{ . }} }]
+          envFrom: [secretRef: { name: {{ include "cored.quote" . }} }]
           {{- end }}
           resources: {{- toYaml .Values.backup.resources | nindent 12 }}
           volumeMounts:
@@ -88,6 +88,6 @@ spec:
         {{- if not $url }}
         - { name: backup, persistentVolumeClaim: { claimName: {{ $name }}-backup } }
         {{- else if .Values.s3.keySecret }}
-        - { name: key, secret: { secretName: {{ .Values.s3.keySecret }} } }
+        - { name: key, secret: { secretName: {{ include "cored.quote" .Values.s3.keySecret }} } }
         {{- end }}
 {{- end }}

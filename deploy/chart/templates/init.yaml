@@ -36,7 +36,7 @@ spec:
       {{- include "cored.pod" . | nindent 6 }}
       restartPolicy: Never
       {{- if and .Values.restore.url .Values.s3.serviceAccount }}
-      serviceAccountName: {{ .Values.s3.serviceAccount }}
+      serviceAccountName: {{ include "cored.quote" .Values.s3.serviceAccount }}
       {{- end }}
       containers:
         - name: init
@@ -51,7 +51,7 @@ spec:
             - --key-file=/etc/cored-backup/key
             {{- end }}
             {{- range $.Values.restore.flags }}
-            - {{ . | quote }}
+            - {{ include "cored.quote" . }}
             {{- end }}
             {{- end }}
           env:
@@ -60,7 +60,7 @@ spec:
           {{- if and .Values.restore.url .Values.s3.secret }}
           # Once the cluster exists, the job must not depend on what only the restore needs.
           envFrom:
-            - secretRef: { name: {{ .Values.s3.secret }}, optional: true }
+            - secretRef: { name: {{ include "cored.quote" .Values.s3.secret }}, optional: true }
           {{- end }}
           resources: {{- toYaml .Values.backup.resources | nindent 12 }}
           volumeMounts:
@@ -71,6 +71,6 @@ spec:
       volumes:
         {{- include "cored.volumes" . | nindent 8 }}
         {{- if and .Values.restore.url .Values.s3.keySecret }}
-        - { name: key, secret: { secretName: {{ .Values.s3.keySecret }}, optional: true } }
+        - { name: key, secret: { secretName: {{ include "cored.quote" .Values.s3.keySecret }}, optional: true } }
         {{- end }}
 {{- end }}

@@ -19,13 +19,13 @@ data:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- include "cored.labels" . | nindent 4 }}
   annotations:
     # After a downgrade, the chart of 0.8 derives the peer URLs from this.
     cored/domain: {{ $domain }}
 spec:
-  serviceName: {{ $name }}
+  serviceName: {{ $name | quote }}
   replicas: {{ .Values.members }}
   # No member is ready until a majority runs, so they must start in parallel. Updates still replace one member at
   # a time.
@@ -99,7 +99,7 @@ spec:
             # Probes and Prometheus have no certificate.
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --metrics=extensive
-            - --auto-compaction-retention={{ .Values.compaction }}
+            - --auto-compaction-retention={{ include "cored.text" .Values.compaction }}
             {{- range $slots }}
             - $(FLAG_{{ . }})
             {{- end }}
@@ -140,7 +140,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.class }}
-        storageClassName: {{ . }}
+        storageClassName: {{ include "cored.quote" . }}
         {{- end }}
         resources:
-          requests: { storage: {{ .Values.storage.size }} }
+          requests: { storage: {{ include "cored.quote" .Values.storage.size }} }

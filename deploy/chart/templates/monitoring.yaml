@@ -3,8 +3,8 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ $name }}
-  labels: {{- merge (include "cored.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
+  name: {{ $name | quote }}
+  labels: {{- merge (include "cored.labels" . | fromYaml) (include "cored.textMap" .Values.monitoring.labels | fromYaml) | toYaml | nindent 4 }}
 spec:
   selector:
     matchLabels: {{- include "cored.labels" . | nindent 6 }}
@@ -17,8 +17,8 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ $name }}
-  labels: {{- merge (include "cored.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
+  name: {{ $name | quote }}
+  labels: {{- merge (include "cored.labels" . | fromYaml) (include "cored.textMap" .Values.monitoring.labels | fromYaml) | toYaml | nindent 4 }}
 spec: {{- .Files.Get "files/rules.yaml" | fromYaml | toYaml | nindent 2 }}
 ---
 apiVersion: v1
