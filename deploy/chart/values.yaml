@@ -1,7 +1,8 @@
 # 1, 3 or 5. `helm upgrade` resizes the cluster.
 members: 3
 
-# The prefix of all names. By default it is the release's name, or RELEASE-cored in a subchart.
+# The prefix of all names. By default it is the release's name, or RELEASE-cored in a subchart. One with more than
+# 52 characters is cut, and ends with a hash.
 fullnameOverride: ""
 
 image:

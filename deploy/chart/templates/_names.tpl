@@ -1,13 +1,25 @@
-{{/* Names and URLs. Each takes the root context. Helm shares templates with a parent chart, hence the prefix. */}}
+{{/* Names and URLs. Most take the root context. Helm shares templates with a parent chart, hence the prefix. */}}
 
-{{- define "cored.name" -}}
-{{- if .Values.fullnameOverride }}{{ include "cored.text" .Values.fullnameOverride }}
-{{- else if contains "/charts/" .Template.BasePath }}{{ .Release.Name }}-{{ .Chart.Name }}
-{{- else }}{{ .Release.Name }}{{ end }}
+{{/* Takes a list of a maximum length and a name. A longer name is cut, and ends with its hash so that it stays unique. */}}
+{{- define "cored.shorten" -}}
+{{- $name := last . }}
+{{- if le (len $name) (first .) }}{{ $name }}
+{{- else }}{{ trunc (int (sub (first .) 9)) $name | trimAll "-" }}-{{ sha256sum $name | trunc 8 }}{{ end }}
 {{- end }}
 
-{{/* Ends the name of a job that runs once per revision. */}}
-{{- define "cored.revision" }}{{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | trunc 5 }}{{ end }}
+{{/* The name of the StatefulSet, and the prefix of all others. Kubernetes appends 11 characters to it for a label of 63. */}}
+{{- define "cored.name" -}}
+{{- $name := .Release.Name }}
+{{- if contains "/charts/" .Template.BasePath }}{{ $name = printf "%s-%s" $name .Chart.Name }}{{ end }}
+{{- include "cored.shorten" (list 52 (include "cored.text" .Values.fullnameOverride | default $name)) }}
+{{- end }}
+
+{{/* The name of a job that runs once per revision, which becomes a label too. Takes a list of the root context and a word. */}}
+{{- define "cored.jobName" -}}
+{{- $root := first . }}
+{{- $revision := list $root.Release.Revision $root.Chart.Version $root.Values | toJson | sha256sum | trunc 5 }}
+{{- include "cored.shorten" (list 63 (printf "%s-%s-%s" (include "cored.name" $root) (last .) $revision)) }}
+{{- end }}
 
 {{- define "cored.labels" -}}
 app.kubernetes.io/name: cored

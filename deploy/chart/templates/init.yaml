@@ -17,7 +17,7 @@ installation, but they see nothing: their lookups return an empty map, whereas K
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $name }}-init-{{ include "cored.revision" . }}
+  name: {{ include "cored.jobName" (list . "init") }}
   labels:
     {{- include "cored.labels" . | nindent 4 }}
     app.kubernetes.io/component: init

@@ -42,7 +42,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "cored.name" . }}-roster-{{ include "cored.revision" . }}
+  name: {{ include "cored.jobName" (list . "roster") }}
   labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
   template: {{- include "cored.applyRoster" (list . "--command-timeout=1h") | nindent 4 }}
