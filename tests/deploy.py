@@ -5,6 +5,7 @@ Usage: deploy.py [CORED]     By default target/release/cored.
 
 - JSON and YAML can be parsed.
 - Each flag and each variable is one that the help of `cored` or `coredctl` lists.
+- The settings in systemd/cored.env compact the history.
 - Each series in the rules and on the dashboard is exported at /metrics by a running server.
 - All series that etcd's own rules and dashboards use are exported too.
 - docs/etcd.md names each RPC in proto/, and the series that it says differ are in /metrics.
@@ -69,6 +70,11 @@ def flags(cored):
     assert len(used) > 20, f"found only {used}"
     wrong = [f"{path}: --{name}" for name, path in used.items() if name not in known]
     assert not wrong, f"unknown flags: {wrong}"
+
+
+def compaction():
+    text = (DEPLOY / "systemd" / "cored.env").read_text()
+    assert re.search(r"^ETCD_AUTO_COMPACTION_RETENTION=[1-9]", text, re.M), "the history would grow until writes fail"
 
 
 def series(page):
@@ -149,6 +155,7 @@ def main():
     checks = {
         "JSON and YAML": parse,
         "flags and variables": lambda: flags(cored),
+        "cored.env compacts": compaction,
         "series of rules and dashboard": lambda: series(page),
         "series of etcd's rules and dashboards": lambda: series_of_etcd(page),
         "RPCs and series in docs/etcd.md": lambda: names_in_page_about_etcd(families),
