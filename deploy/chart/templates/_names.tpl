@@ -23,7 +23,7 @@
 
 {{- define "cored.labels" -}}
 app.kubernetes.io/name: cored
-app.kubernetes.io/instance: {{ include "cored.name" . | quote }}
+app.kubernetes.io/instance: {{ include "cored.name" . | toYaml }}
 {{- end }}
 
 {{- define "cored.scheme" }}{{ if .Values.tls.enabled }}https{{ else }}http{{ end }}{{ end }}

@@ -30,7 +30,7 @@ securityContext:
 {{- define "cored.volumes" -}}
 - { name: tmp, emptyDir: {} }
 {{- if .Values.tls.enabled }}
-- { name: certificates, secret: { secretName: {{ include "cored.secret" . | quote }} } }
+- { name: certificates, secret: { secretName: {{ include "cored.secret" . | toYaml }} } }
 {{- end }}
 {{- end }}
 
@@ -61,6 +61,6 @@ securityContext:
 
 {{- define "cored.s3Variables" -}}
 {{- range $name, $value := .Values.s3.env }}
-- { name: {{ $name }}, value: {{ include "cored.quote" $value }} }
+- { name: {{ $name }}, value: {{ include "cored.text" $value | quote }} }
 {{- end }}
 {{- end }}

@@ -9,7 +9,8 @@ Values as text. Helm reads each number in a file of values as a float, and so do
 {{- else }}{{ fail (printf "Helm has rounded the number %v. Put it in quotes." .) }}{{ end }}
 {{- end }}
 
-{{- define "cored.quote" }}{{ include "cored.text" . | quote }}{{ end }}
+{{/* A name or a size, in quotes if YAML would not read it as a string. */}}
+{{- define "cored.quote" }}{{ include "cored.text" . | toYaml }}{{ end }}
 
 {{/* A map of labels, as YAML. */}}
 {{- define "cored.textMap" -}}

@@ -37,10 +37,10 @@ spec:
   strategy: { type: Recreate }
   # Not the members' labels, so that their services do not select this pod.
   selector:
-    matchLabels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name | quote }} }
+    matchLabels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name | toYaml }} }
   template:
     metadata:
-      labels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name | quote }} }
+      labels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name | toYaml }} }
     spec:
       {{- include "cored.pod" . | nindent 6 }}
       {{- with .Values.s3.serviceAccount }}
@@ -83,7 +83,7 @@ spec:
       volumes:
         - { name: tmp, emptyDir: {} }
         {{- if .Values.tls.enabled }}
-        - { name: certificates, secret: { secretName: {{ include "cored.archiverSecret" . | quote }} } }
+        - { name: certificates, secret: { secretName: {{ include "cored.archiverSecret" . | toYaml }} } }
         {{- end }}
         {{- if not $url }}
         - { name: backup, persistentVolumeClaim: { claimName: {{ $name }}-backup } }

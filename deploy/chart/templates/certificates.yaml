@@ -6,10 +6,10 @@
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ $name | quote }}
+  name: {{ $name | toYaml }}
   labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
-  secretName: {{ include "cored.secret" . | quote }}
+  secretName: {{ include "cored.secret" . | toYaml }}
   # --peer-cert-allowed-cn
   commonName: cored
   dnsNames: {{- toYaml $hosts | nindent 4 }}
@@ -63,7 +63,7 @@ appended to ca.crt. Members reload that file without a restart, and all other ce
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ include "cored.secret" . | quote }}
+  name: {{ include "cored.secret" . | toYaml }}
   labels: {{- include "cored.labels" . | nindent 4 }}
 type: Opaque
 data: {{- toYaml $data | nindent 2 }}

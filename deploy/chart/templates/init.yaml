@@ -51,7 +51,7 @@ spec:
             - --key-file=/etc/cored-backup/key
             {{- end }}
             {{- range $.Values.restore.flags }}
-            - {{ include "cored.quote" . }}
+            - {{ include "cored.text" . | quote }}
             {{- end }}
             {{- end }}
           env:

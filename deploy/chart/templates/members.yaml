@@ -19,13 +19,13 @@ data:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name | quote }}
+  name: {{ $name | toYaml }}
   labels: {{- include "cored.labels" . | nindent 4 }}
   annotations:
     # After a downgrade, the chart of 0.8 derives the peer URLs from this.
     cored/domain: {{ $domain }}
 spec:
-  serviceName: {{ $name | quote }}
+  serviceName: {{ $name | toYaml }}
   replicas: {{ .Values.members }}
   # No member is ready until a majority runs, so they must start in parallel. Updates still replace one member at
   # a time.

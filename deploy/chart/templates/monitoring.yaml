@@ -3,7 +3,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ $name | quote }}
+  name: {{ $name | toYaml }}
   labels: {{- merge (include "cored.labels" . | fromYaml) (include "cored.textMap" .Values.monitoring.labels | fromYaml) | toYaml | nindent 4 }}
 spec:
   selector:
@@ -17,7 +17,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ $name | quote }}
+  name: {{ $name | toYaml }}
   labels: {{- merge (include "cored.labels" . | fromYaml) (include "cored.textMap" .Values.monitoring.labels | fromYaml) | toYaml | nindent 4 }}
 spec: {{- .Files.Get "files/rules.yaml" | fromYaml | toYaml | nindent 2 }}
 ---

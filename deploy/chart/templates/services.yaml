@@ -3,7 +3,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name | quote }}
+  name: {{ $name | toYaml }}
   labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
   clusterIP: None
@@ -45,7 +45,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ $name | quote }}
+  name: {{ $name | toYaml }}
   labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
