@@ -136,6 +136,13 @@ class Release:
             assert not lost, f"{name} lacks {len(lost)} acknowledged writes"
 
 
+def check_archiver_key():
+    volumes = get("deployment", "kv-backup")["spec"]["template"]["spec"]["volumes"]
+    secrets = [get("secret", it["secret"]["secretName"])["data"] for it in volumes if "secret" in it]
+    key = get("secret", "kv-tls")["data"]["tls.key"]
+    assert not any(key in secret.values() for secret in secrets), "the archiver has the members' key"
+
+
 def lose_volume(pod):
     kubectl("delete", "pvc", f"data-{pod}", "--wait=false")
     kubectl("delete", "pod", pod)
@@ -245,11 +252,16 @@ def releases():
         deltas = re.findall(r"created a checkpoint.*deltas\W+(\d+)", kubectl("logs", name))
         return deltas and deltas[-1] != "0"
 
+    def objects():
+        return {it["metadata"]["uid"] for it in get("statefulsets,deployments,services,pvc")["items"]}
+
     check("0.8", "0.8")
     check_archiver("upgraded")
+    installed = objects()
     began = time.monotonic()
     upgrade(f"image.tag=test,backup.url=s3://{BUCKET}/upgraded", "--wait")
     check("0.9", "0.9")
+    check_archiver_key()
     check_archiver("upgraded")
     wait("all checkpoints have deltas", lambda: all(has_delta(*it) for it in pods().items()))
     kubectl("exec", "kv-0", "--", "coredctl", "downgrade", "enable", "0.8")
@@ -257,6 +269,7 @@ def releases():
     upgrade(f"image.tag=previous,backup.url=s3://{BUCKET}/downgraded", "--wait", chart=previous_chart)
     check("0.8", "0.8")
     check_archiver("downgraded")
+    assert objects() == installed, "an object was replaced"
     print(f"the longest pause of the upgrade and the downgrade was {RELEASE.longest_pause(began):.1f} s")
 
 
@@ -269,6 +282,7 @@ STORE = Store(socket.gethostbyname("node"))
 try:
     RELEASE = Release()
     RELEASE.check(3)
+    check_archiver_key()
     for name in sys.argv[1:] or EVENTS:
         began = time.monotonic()
         EVENTS[name]()
