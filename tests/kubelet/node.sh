@@ -178,7 +178,7 @@ start_node() {
     --service-account-private-key-file $pki/sa.key --flex-volume-plugin-dir /var/lib/kubelet/volume-plugins
   start kube-scheduler --kubeconfig "$KUBECONFIG" --leader-elect=false
   start kube-proxy --kubeconfig "$KUBECONFIG" --cluster-cidr 10.244.0.0/16 --conntrack-max-per-core 0 \
-    --oom-score-adj "$(cat /proc/self/oom_score_adj)"
+    --proxy-mode iptables --oom-score-adj "$(cat /proc/self/oom_score_adj)"
   start coredns -conf /etc/kubernetes/Corefile
   volumes | kubectl create -f - > /dev/null
   wait_for "the node" 120 kubectl wait --for condition=Ready node/node --timeout 1s

@@ -4,10 +4,9 @@ failures.
 
 Usage: tests/kubernetes/run.py [CORED]     By default target/debug/cored.
 
-`kube-apiserver` and `kube-controller-manager` are taken from PATH or from KUBERNETES_BIN. One way to get them, without
-root and without installing anything system-wide:
+`kube-apiserver` and `kube-controller-manager` are taken from PATH or from KUBERNETES_BIN. To build them:
 
-    micromamba create -p DIR -c conda-forge kubernetes-server && export KUBERNETES_BIN=DIR/bin
+    tests/kubernetes/tools/build.sh DIR kube-apiserver kube-controller-manager && export KUBERNETES_BIN=DIR
 
 The cluster starts as a standby of the etcd built by tests/clients/run.sh, or of another cored if there is none. A Deployment
 must produce a ReplicaSet and pods, which needs leases, watches and transactions to work as in etcd. Config maps are written

@@ -8,15 +8,17 @@ set -euo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd)
 TESTS=$HERE/../../../target/kubernetes-storage.test
 PACKAGE=k8s.io/apiserver/pkg/storage/etcd3
-export GOTOOLCHAIN=${GOTOOLCHAIN:-local}
+# shellcheck source=tests/kubernetes/tools/flags.sh
+source "$HERE/../tools/flags.sh"
 
 # Downloads the modules. At the priority of the build, a busy machine would make its TLS handshakes time out.
 go -C "$HERE" list -test -deps "$PACKAGE" > /dev/null
-nice -n 19 go -C "$HERE" test -c -vet=off -ldflags='-s -w' -o "$TESTS" "$PACKAGE"
+nice -n 19 go -C "$HERE" test -c -vet=off "${BUILD_FLAGS[@]}" -ldflags='-s -w' -o "$TESTS" "$PACKAGE"
 [ $# -gt 0 ] || exit 0
 CORED=$(realpath "$1")
 export CORED
 # Some tests allow 100 ms for several writes, and expect that the server does not sync. cored always does.
 if [ "$(df --output=avail -BG /dev/shm | tr -dc 0-9)" -gt 2 ]; then export TMPDIR=/dev/shm; fi
 cd "$(go -C "$HERE" list -f '{{.Dir}}' "$PACKAGE")"
+unset GOGC
 exec "$TESTS" -test.timeout=10m "${@:2}"
