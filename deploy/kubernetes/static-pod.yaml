@@ -1,9 +1,9 @@
-# The manifest that kubeadm 1.34 generates for node1 at 10.0.0.1, abridged, if its ClusterConfiguration has
+# The manifest that kubeadm 1.38 generates for node1 at 10.0.0.1, abridged, if its ClusterConfiguration has
 #
 #   etcd:
 #     local:
 #       imageRepository: registry.example
-#       imageTag: 0.8.0-root
+#       imageTag: 0.9.0-root
 #
 # Do not install this file: `kubeadm upgrade` regenerates the manifest from the ClusterConfiguration. ../README.md has the
 # steps that migrate one node or three from etcd, and that end with this manifest.
@@ -24,7 +24,7 @@ spec:
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: etcd
-      image: registry.example/etcd:0.8.0-root
+      image: registry.example/etcd:0.9.0-root
       imagePullPolicy: IfNotPresent
       command:
         - etcd
@@ -44,8 +44,8 @@ spec:
         - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
         - --client-cert-auth=true
         - --listen-metrics-urls=http://127.0.0.1:2381
-        - --experimental-watch-progress-notify-interval=5s
-        - --experimental-initial-corrupt-check=true
+        - --watch-progress-notify-interval=5s
+        - --feature-gates=InitialCorruptCheck=true
         - --snapshot-count=10000
       resources:
         requests: { cpu: 100m, memory: 100Mi }
