@@ -4,7 +4,7 @@ use std::iter;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use cored_engine::request::{self, Reply, ReplyBody, Request};
+use cored_engine::request::{self, Reply, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Permit, Store};
 use cored_store::tenants::Kind;

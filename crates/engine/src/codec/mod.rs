@@ -18,8 +18,6 @@
 
 mod raft;
 
-use std::sync::Arc;
-
 use cored_store::auth::Permit;
 use cored_store::format_version::{ERRORS, MESSAGES, REPLIES, REQUESTS, Release};
 use cored_store::redo::fields::{Field, Tagged};
@@ -30,7 +28,7 @@ use cored_store::{fields, variants};
 use crate::engine::{Frontier, PeerMessage, RemoteOrigin};
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
 use crate::request::{
-    Error, HashReply, HistoryEnd, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId,
+    Error, HashReply, HistoryEnd, MemberError, RangeReply, Reply, ReplyBody, RequestId,
     StatusReply, TimeToLiveReply,
 };
 use crate::route::load::Load;
