@@ -95,7 +95,7 @@ const RULES: &[(&str, &str)] = &[
     ("tests/capacity.py", "capacity"),
     ("tests/kubernetes/storage/", "kubernetes-storage"),
     ("tests/kubernetes/kubeadm.py tests/kubernetes/nodes.py", "kubeadm"),
-    ("tests/kubernetes/tools/", "kubernetes kubeadm kubelet"),
+    ("tests/kubernetes/tools/", "kubernetes kubeadm kubelet kubernetes-storage"),
     ("tests/kubernetes/", "kubernetes kubeadm"),
     ("tests/programs/", "programs"),
     ("tests/page.py", "page"),

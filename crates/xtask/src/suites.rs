@@ -75,14 +75,26 @@ const CARGO_DENY: Need = Need {
     steps: &[r#"CARGO_PROFILE_DEV_DEBUG=false \
         cargo install --locked --debug --root "$CACHED/deny" cargo-deny@0.22.3"#],
 };
-const API_SERVER: Need =
-    Need { name: "kube-apiserver", steps: &["conda kubernetes kubernetes-server=1.34.3"] };
+const LINTERS: Need = Need {
+    name: "linters",
+    steps: &[
+        "command -v micromamba || debian shellcheck shellcheck",
+        "tests/lints/run.py --install",
+    ],
+};
+const API_SERVER: Need = Need {
+    name: "kube-apiserver",
+    steps: &[r#"tests/kubernetes/tools/build.sh "$CACHED/kubernetes/bin" \
+        kube-apiserver kube-controller-manager kubeadm"#],
+};
 const HELM: Need = Need { name: "helm", steps: &["conda helm kubernetes-helm=4.2.0"] };
 const S3: Need = Need { name: "s3-server", steps: &["conda s3 seaweedfs=4.18 age=1.3.1"] };
 const NODE: Need = Need {
     name: "kubernetes-node",
     steps: &[
-        "conda node kubernetes-client=1.34.3 coredns",
+        r#"tests/kubernetes/tools/build.sh "$CACHED/kubernetes/bin" \
+            kube-scheduler kube-proxy kubectl kubelet"#,
+        "conda node coredns",
         "unpack_debian containers containerd runc containernetworking-plugins iptables",
     ],
 };
@@ -126,13 +138,15 @@ pub const EXCUSES: &[Excuse] = &[
 pub const SUITES: &[Suite] = &[
     Suite {
         name: "lints",
-        about: "formatting, generated code, clippy, rustdoc, and the dependencies' licenses and advisories",
+        about: "formatting, generated code, each language's linters, rustdoc, and the dependencies' licenses and advisories",
         mode: Mode::Foreground,
         seconds: 100,
-        needs: &[CARGO_DENY],
+        needs: &[CARGO_DENY, LINTERS],
         steps: &[
             "cargo fmt --all --check",
             "perf/table.py --check",
+            "tests/lints/test_run.py",
+            "tests/lints/run.py",
             "cargo run --locked --profile xtask -p cored-proto-generate -- --check",
             r#"PATH=$CACHED/deny/bin:$PATH
             cargo deny --locked check --hide-inclusion-graph licenses bans sources
