@@ -67,14 +67,13 @@ pub trait Disk {
     fn read(&mut self, segment: u64, offset_bytes: u64, buffer: &mut Buffer) -> io::Result<usize>;
 
     /// Reads a segment into `area`. Calls `on_data` each time more data has arrived, while further
-    /// reads are still in flight. Stops when the area is full, the file ends, or `on_data` returns
-    /// `false`. Returns the offset up to which `on_data` has seen the segment, and the area.
-    /// `on_data` may have been called even if this fails.
+    /// reads are still in flight. Stops when the area is full or the file ends. Returns the number of
+    /// bytes read, and the area. `on_data` may have been called even if this fails.
     fn read_through(
         &mut self,
         segment: u64,
         area: Area,
-        on_data: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
+        on_data: &mut dyn FnMut(&mut ReceivedPart<'_>),
     ) -> io::Result<(usize, Area)>;
 
     /// Syncs this segment and the directory entries that `list` found. Recovery needs this, because

@@ -130,7 +130,7 @@ impl<D: Disk> Log<D> {
         mut visit: impl FnMut(Record<'_>),
     ) -> Result<(Log<D>, RecoverySummary), Error> {
         options.check()?;
-        let mut found = recover::recover(&mut disk, &options, false, &mut visit)?;
+        let mut found = recover::recover(&mut disk, &options, &mut visit)?;
         let recovered = found.recovered.clone();
         let epoch = 1 + found.headers.iter().map(|header| header.epoch).max().unwrap_or(0);
         if found.headers.is_empty() {
@@ -163,7 +163,7 @@ impl<D: Disk> Log<D> {
         mut visit: impl FnMut(Record<'_>),
     ) -> Result<RecoverySummary, Error> {
         options.check()?;
-        Ok(recover::recover(&mut disk, &options, true, &mut visit)?.recovered)
+        Ok(recover::recover(&mut disk, &options, &mut visit)?.recovered)
     }
 
     fn resume(disk: D, options: Options, found: RecoveredState, epoch: u64) -> Log<D> {

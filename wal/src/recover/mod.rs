@@ -16,16 +16,8 @@
 //!   torn write. If two writes were in flight, the later one may be complete; it is discarded along
 //!   with the earlier one.
 //!
-//! Two shortcuts reduce the amount read. [`crate::Log::verify`] uses neither.
-//!
-//! - If the last segment with frames has more free space than the writes in flight could have used,
-//!   the log never entered the next segment. Only the start of that next segment is read. A loss
-//!   would go unnoticed only if corruption had erased the frames at that start, and also all frames
-//!   in what looks like free space.
-//! - If no frame follows the end of the log for 64 times the maximum group size (16 MiB by
-//!   default), the rest of the segment is only sampled, every 4 MiB by default. A loss would go
-//!   unnoticed only if corruption had erased that whole stretch, and the frames after it all lay
-//!   between two samples.
+//! Recovery reads every byte of every segment, as [`crate::Log::verify`] does. Corruption can erase a
+//! stretch of any length, which then looks like free space, so only the frames after it show the loss.
 //!
 //! **Why a discarded tail never reappears.** `RecoveredState::voids` covers all blocks after the
 //! end that contain their segment's *frame tag*, the value that marks its frames (see
@@ -135,12 +127,11 @@ pub(crate) struct RecoveredState {
     pub(crate) begins: BTreeMap<u64, u64>,
 }
 
-/// Reads the segments in order and passes each complete record to `visit`. With `thorough`, takes
-/// no shortcuts. Fails like [`crate::Log::open`], possibly after calling `visit`.
+/// Reads the segments in order and passes each complete record to `visit`. Fails like
+/// [`crate::Log::open`], possibly after calling `visit`.
 pub(crate) fn recover<D: Disk>(
     disk: &mut D,
     options: &Options,
-    thorough: bool,
     visit: &mut dyn FnMut(Record<'_>),
 ) -> Result<RecoveredState, Error> {
     let headers = headers(disk, options)?;
@@ -156,28 +147,17 @@ pub(crate) fn recover<D: Disk>(
         ..RecoveredState::default()
     };
     let mut tail = Tail::default();
-    // True if the log cannot have reached the segment at `index`, because the last segment with
-    // frames has more free space than the writes in flight could have used.
-    let mut is_unreached = false;
     let mut area: Option<Area> = None;
     for index in 0..found.headers.len() {
         let header = found.headers[index];
-        if is_unreached && !thorough && is_untouched(disk, options, &header)? {
-            tail.missing.get_or_insert(index);
-            continue;
-        }
-        let quiet_bytes = if thorough { u64::MAX } else { quiet_bytes(options) };
-        let mut reader =
-            SegmentReader { header, index, at: FIRST_FRAME, entered: false, quiet_bytes };
+        let mut reader = SegmentReader { header, index, at: FIRST_FRAME, entered: false };
         let bytes = usize::try_from(header.segment_bytes).expect("at most 1 GiB");
         let unread = match area.take() {
             Some(area) => area.reuse(bytes),
             None => Area::new(bytes),
         };
-        let mut read_upto = None;
         let mut on_data = |arrived: &mut ReceivedPart<'_>| {
-            read_upto = reader.on_data(arrived, &mut chain, &mut tail, &mut found, visit);
-            read_upto.is_none()
+            reader.on_data(arrived, &mut chain, &mut tail, &mut found, visit);
         };
         let read = disk.read_through(header.segment, unread, &mut on_data);
         let (read, mut filled) = read.map_err(|source| {
@@ -187,15 +167,10 @@ pub(crate) fn recover<D: Disk>(
             filled.release_remainder();
         }
         area = Some(filled);
-        match read_upto {
-            Some(read_upto) => {
-                sample_remainder(disk, options, &header, read_upto, &found, &mut tail)?
-            }
+        if read < bytes {
             // The file ended before the size that its header states.
-            None => return Err(Error::corrupt(options.log, header.segment, read as u64, None)),
+            return Err(Error::corrupt(options.log, header.segment, read as u64, None));
         }
-        let room = header.segment_bytes.saturating_sub(found.offset_bytes);
-        is_unreached = found.current == index && room >= in_flight_bytes_bound(options);
     }
     tail.check_for_data_loss(&chain, &found, options)?;
     found.recovered.torn = tail.torn(options);
@@ -210,55 +185,6 @@ pub(crate) fn recover<D: Disk>(
     Ok(found)
 }
 
-/// The size of the two groups that can be in flight at a crash, doubled as a margin for carried
-/// state. If a segment has this much free space, no write can have gone to the next segment.
-fn in_flight_bytes_bound(options: &Options) -> u64 {
-    4 * options.group_bytes_max as u64
-}
-
-/// If no frame follows within this many bytes after the end of the log, the rest of the segment is
-/// only sampled.
-fn quiet_bytes(options: &Options) -> u64 {
-    64 * options.group_bytes_max as u64
-}
-
-/// Searches the unread remainder of a segment for frames. Samples the first eighth of each interval
-/// of 16 times the maximum group size, and reads everything if a sample contains a frame. The log
-/// writes a segment contiguously, so frames that span a whole interval always appear in a sample.
-fn sample_remainder<D: Disk>(
-    disk: &mut D,
-    options: &Options,
-    header: &SegmentHeader,
-    read_bytes: u64,
-    found: &RecoveredState,
-    tail: &mut Tail,
-) -> Result<(), Error> {
-    let group_bytes = options.group_bytes_max as u64;
-    let from = read_bytes / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
-    let mut at = from;
-    while at < header.segment_bytes {
-        let mut sample = Tail::default();
-        sample.search_at(disk, options, header, at, 2 * group_bytes)?;
-        if !sample.voids.is_empty() {
-            tail.suspect.get_or_insert(Suspect::at(header.segment, found.offset_bytes));
-            return tail.search_at(disk, options, header, from, header.segment_bytes);
-        }
-        at += 16 * group_bytes;
-    }
-    Ok(())
-}
-
-/// Whether the log never wrote to a segment, judging by the absence of frames at its start.
-fn is_untouched<D: Disk>(
-    disk: &mut D,
-    options: &Options,
-    header: &SegmentHeader,
-) -> Result<bool, Error> {
-    let mut sample = Tail::default();
-    sample.search_at(disk, options, header, FIRST_FRAME, in_flight_bytes_bound(options))?;
-    Ok(sample.voids.is_empty())
-}
-
 /// Follows the chain through one segment while its bytes arrive, then searches the bytes after it.
 #[derive(Debug)]
 struct SegmentReader {
@@ -269,15 +195,11 @@ struct SegmentReader {
     at: u64,
     /// Whether the chain continues in this segment.
     entered: bool,
-    /// Reading stops once this many bytes after the chain's last frame contain no other frame.
-    quiet_bytes: u64,
 }
 
 impl SegmentReader {
-    /// Processes the bytes that have arrived. Returns `None` if it needs more, and otherwise the
-    /// offset up to which the segment was read. A partially read frame looks the same as the end of
-    /// the log, so the end is only certain once `quiet_bytes` without a frame, or the whole
-    /// segment, have arrived.
+    /// Processes the bytes that have arrived. A partially read frame looks the same as the end of
+    /// the log, so the end is only certain once the whole segment has arrived.
     fn on_data(
         &mut self,
         arrived: &mut ReceivedPart<'_>,
@@ -285,16 +207,15 @@ impl SegmentReader {
         tail: &mut Tail,
         found: &mut RecoveredState,
         visit: &mut dyn FnMut(Record<'_>),
-    ) -> Option<u64> {
+    ) {
         let header = self.header;
         let key = self.header.key();
-        let end = arrived.range().end as u64;
-        let mut has_read_enough = end == header.segment_bytes;
+        let is_complete = arrived.range().end as u64 == header.segment_bytes;
         if !self.entered {
             let continues = chain.continues_at(Window::of(arrived), FIRST_FRAME, key);
             self.entered = match self.index {
                 // The chain starts in the oldest segment, even if that segment has no frames.
-                0 => continues || has_read_enough,
+                0 => continues || is_complete,
                 // The chain skips no segment. If the oldest one had no valid frame and the chain is
                 // therefore not `known`, any valid frame would seem to continue it.
                 _ => chain.known && continues && tail.missing.is_none(),
@@ -310,28 +231,13 @@ impl SegmentReader {
         }
         if self.entered {
             self.at = chain.walk(Window::of(arrived), self.at, &header);
-            let mut quiet = None;
-            if end.saturating_sub(self.at) >= self.quiet_bytes {
-                // Enough bytes have arrived after the chain's end. If they contain no frame, stop
-                // reading. Otherwise read the whole segment, without repeating this check.
-                self.quiet_bytes = u64::MAX;
-                let mut gap = Tail::default();
-                gap.search(&Window::of(arrived), &header, self.at);
-                if gap.suspect.is_none() {
-                    quiet = Some(gap);
-                    has_read_enough = true;
-                }
-            }
-            if has_read_enough {
+            if is_complete {
                 chain.keep_open_part(Window::of(arrived));
                 found.offset_bytes = self.at.next_multiple_of(BLOCK_BYTES as u64);
-                match quiet {
-                    Some(gap) => *tail = gap,
-                    None => tail.search(&Window::of(arrived), &header, self.at),
-                }
+                tail.search(&Window::of(arrived), &header, self.at);
             }
             chain.hand_out(arrived, self.at, found, visit);
-        } else if has_read_enough {
+        } else if is_complete {
             let window = Window::of(arrived);
             if let Some(first) = window.decode(FIRST_FRAME, key)
                 && first.header.belongs_at(FIRST_FRAME)
@@ -344,7 +250,6 @@ impl SegmentReader {
             tail.search(&window, &header, FIRST_FRAME);
             tail.missing.get_or_insert(self.index);
         }
-        if has_read_enough { Some(end) } else { None }
     }
 }
 
@@ -385,7 +290,9 @@ fn headers<D: Disk>(disk: &mut D, options: &Options) -> Result<Vec<SegmentHeader
                 file: segment::file_name(options.log, before.segment + 1),
             });
         }
-        let read = read(disk, options, file.segment, 0, &mut block)?;
+        let read = disk.read(file.segment, 0, &mut block).map_err(|source| {
+            Error::io("read", segment::file_name(options.log, file.segment), 0, source)
+        })?;
         let header = SegmentHeader::decode(&block[..read], options, file.segment)?;
         if header.segment_bytes != file.bytes {
             // The file was synced at its full size before it was renamed, so this is not a torn
@@ -396,18 +303,6 @@ fn headers<D: Disk>(disk: &mut D, options: &Options) -> Result<Vec<SegmentHeader
         headers.push(header);
     }
     Ok(headers)
-}
-
-fn read<D: Disk>(
-    disk: &mut D,
-    options: &Options,
-    segment: u64,
-    offset_bytes: u64,
-    buffer: &mut Buffer,
-) -> Result<usize, Error> {
-    disk.read(segment, offset_bytes, buffer).map_err(|source| {
-        Error::io("read", segment::file_name(options.log, segment), offset_bytes, source)
-    })
 }
 
 impl RecoveredState {

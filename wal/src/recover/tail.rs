@@ -2,9 +2,8 @@
 //! holds a torn write, or holds valid frames which prove that records reported durable are missing.
 //! The parent module defines the chain, `acked_through` and a segment's tag.
 
-use super::{Chain, RecoveredState, TornTail, Void, Window, read};
-use crate::buffer::{BLOCK_BYTES, Buffer};
-use crate::disk::Disk;
+use super::{Chain, RecoveredState, TornTail, Void, Window};
+use crate::buffer::BLOCK_BYTES;
 use crate::error::Error;
 use crate::options::Options;
 use crate::record::{self, FRAME_ALIGN, HEADER_BYTES};
@@ -38,25 +37,6 @@ impl Suspect {
 }
 
 impl Tail {
-    /// Reads `bytes` bytes of a segment, starting at the block-aligned offset `from`, and searches
-    /// them for frames.
-    pub(super) fn search_at<D: Disk>(
-        &mut self,
-        disk: &mut D,
-        options: &Options,
-        header: &SegmentHeader,
-        from: u64,
-        bytes: u64,
-    ) -> Result<(), Error> {
-        let bytes = bytes.min(header.segment_bytes - from);
-        let mut buffer = Buffer::zeroed(usize::try_from(bytes).expect("at most 1 GiB"));
-        let read = read(disk, options, header.segment, from, &mut buffer)?;
-        let from_bytes = usize::try_from(from).expect("at most 1 GiB");
-        let window = Window { from: from_bytes, bytes: &mut buffer[..read] };
-        self.search(&window, header, from);
-        Ok(())
-    }
-
     /// Searches `window` for frames from offset `start` on, and updates `acked_through` and
     /// `suspect`. `start` is the end of the chain, or a block boundary after it. Adds the blocks up
     /// to the last frame found to `voids`. If `start` is inside a block, that block is left out,

@@ -455,7 +455,7 @@ impl Disk for MemoryDisk {
         &mut self,
         segment: u64,
         mut area: Area,
-        on_data: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
+        on_data: &mut dyn FnMut(&mut ReceivedPart<'_>),
     ) -> io::Result<(usize, Area)> {
         let mut buffer = Buffer::zeroed(area.capacity());
         let read = self.read(segment, 0, &mut buffer)?;
@@ -466,11 +466,7 @@ impl Disk for MemoryDisk {
             upto = (from + part).min(read);
             area.fill(from, &buffer[from..upto]);
             // SAFETY: no other code uses this memory.
-            if !on_data(&mut unsafe { area.arrived(upto) }) {
-                // One more read was in flight.
-                area.fill(upto, &buffer[upto..(upto + part).min(read)]);
-                return Ok((upto, area));
-            }
+            on_data(&mut unsafe { area.arrived(upto) });
         }
         Ok((read, area))
     }

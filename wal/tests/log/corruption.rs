@@ -160,7 +160,6 @@ fn an_overwritten_segment_tail_is_detected() {
     }
 }
 
-/// After a long gap without frames, recovery only samples the rest of the segment.
 #[test]
 fn a_hole_of_any_size_in_a_large_segment_is_detected() {
     let options = Options { segment_bytes: 1 << 20, group_bytes_max: 4 << 10, ..options() };
@@ -176,9 +175,9 @@ fn a_hole_of_any_size_in_a_large_segment_is_detected() {
     };
     assert!(end < 180, "{end}");
     for first in [1, 2, 9, end / 2] {
-        for blocks in [1, 5, 63, 64, 65, 66, 90] {
-            // Leave at least one sampling interval of blocks after the hole.
-            if first + blocks + 16 < end {
+        // The longest holes leave only a few blocks, whose frames prove the loss.
+        for blocks in [1, 5, 64, 90].into_iter().chain(end - first - 12..end - first - 2) {
+            if first + blocks + 2 < end {
                 let copy = copy(&disk);
                 copy.edit(large, |bytes| bytes[first * 4096..][..blocks * 4096].fill(0));
                 let what = format!("{blocks} blocks from block {first} on");
@@ -194,6 +193,33 @@ fn a_hole_of_any_size_in_a_large_segment_is_detected() {
     let copy = copy(&disk);
     copy.edit(large, |bytes| bytes[(end + 70) * 4096..].fill(0x55));
     assert_eq!(assert_intact_or_rejected(&copy, &model, &options, "old bytes"), None);
+}
+
+/// The first segment then seems to have ended early, and the second to be unused.
+#[test]
+fn a_hole_that_spans_two_segments_is_detected() {
+    let options = Options {
+        segment_bytes: 256 << 10,
+        first_segment_groups: 64,
+        group_bytes_max: 4 << 10,
+        ..options()
+    };
+    let mut records = 100;
+    let (disk, model, last) = loop {
+        let (disk, model) = written(13, &options, records);
+        let offset = open(&copy(&disk), &options).unwrap().log.offset();
+        if offset.segment > 1 && offset.offset_bytes >= 40 * 4096 {
+            break (disk, model, offset.segment);
+        }
+        records += 10;
+    };
+    for blocks in [1, 4, 8, 30] {
+        let copy = copy(&disk);
+        copy.edit(last - 1, |bytes| bytes[(64 - blocks) * 4096..].fill(0));
+        copy.edit(last, |bytes| bytes[4096..][..blocks * 4096].fill(0));
+        let what = format!("{blocks} blocks on each side");
+        assert!(assert_intact_or_rejected(&copy, &model, &options, &what).is_some(), "{what}");
+    }
 }
 
 #[test]

@@ -116,7 +116,6 @@ fn crash_repeatedly(seed: u64, runs: u64, odds: FaultRates) -> bool {
     let mut disk = MemoryDisk::new(seed);
     let mut model = Model::default();
     let silent = odds.lost + odds.misdirected + odds.flipped > 0;
-    // With small groups, most segments have enough free space for recovery to skip the next one.
     let group_bytes_max = if seed.is_multiple_of(2) { 8 << 10 } else { 4 << 10 };
     let options = Options { group_bytes_max, ..options() };
     for run in 0..runs {

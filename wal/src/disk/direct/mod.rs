@@ -27,6 +27,7 @@ use crate::segment;
 mod directory;
 mod job;
 mod operation;
+mod read;
 mod ring;
 mod spares;
 mod threads;
@@ -39,10 +40,6 @@ use job::{Job, Outcome, RunningJob, Spare};
 use operation::{Backend, Operation, eventfd, is_cancelled};
 use spares::Spares;
 use threads::Threads;
-
-/// Concurrency and size of the reads during recovery.
-const READS_MAX: usize = 8;
-const READ_BYTES: usize = 1 << 20;
 
 /// The operation ID of the background job. Write IDs start at 1.
 const JOB: u64 = 0;
@@ -340,75 +337,6 @@ impl DirectDisk {
         Ok(handle.file.as_raw_fd())
     }
 
-    /// Reads up to `bytes` of a segment, from `offset_bytes`, into the memory at `start`. Keeps
-    /// several reads in flight. Whenever the contiguous prefix read so far grows, calls `arrived`
-    /// with its length, and stops if `arrived` returns `false`. Returns the prefix's final length.
-    ///
-    /// # Safety
-    /// The memory must be valid for writes. Until this returns, the caller may access only the
-    /// prefix that was reported to `arrived`, which is not written again.
-    unsafe fn read_into(
-        &mut self,
-        segment: u64,
-        offset_bytes: u64,
-        start: *mut u8,
-        bytes: usize,
-        arrived: &mut dyn FnMut(usize) -> bool,
-    ) -> io::Result<usize> {
-        assert_eq!(self.backend.in_flight(), 0, "reads happen only during recovery");
-        let file = self.fd(segment)?;
-        let mut requested = 0;
-        let mut end = bytes;
-        let mut failed = None;
-        // The first `upto` bytes have been read. `completed` has one flag for each later read, in
-        // file order, which is set when that read completes.
-        let mut upto = 0;
-        let mut completed = VecDeque::new();
-        loop {
-            while requested < end && failed.is_none() && self.backend.in_flight() < READS_MAX {
-                let read_bytes = READ_BYTES.min(end - requested);
-                let read = Operation::Read {
-                    file,
-                    offset_bytes: offset_bytes + requested as u64,
-                    start: start.wrapping_add(requested),
-                    bytes: read_bytes as u32,
-                };
-                // SAFETY: the caller provides the range, the reads do not overlap, and this loop
-                // collects every completion before it exits.
-                if let Err(error) = unsafe { self.backend.start(requested as u64, read) } {
-                    failed = Some(error);
-                }
-                requested += read_bytes;
-                completed.push_back(false);
-            }
-            let next = self.backend.next(true);
-            match next.unwrap_or_else(|error| abort_reading(&error)) {
-                None => break,
-                Some((at, Ok(read))) => {
-                    let at = at as usize;
-                    if read < READ_BYTES.min(bytes - at) {
-                        end = end.min(at + read);
-                    }
-                    completed[(at - upto) / READ_BYTES] = true;
-                }
-                Some((_, Err(error))) => failed = Some(error),
-            }
-            let before = upto;
-            while completed.front() == Some(&true) {
-                completed.pop_front();
-                upto += READ_BYTES;
-            }
-            if upto.min(end) > before.min(end) && failed.is_none() && !arrived(upto.min(end)) {
-                // Start no more reads, but drain those in flight.
-                end = upto.min(end);
-            }
-        }
-        match failed {
-            Some(error) => Err(error),
-            None => Ok(end),
-        }
-    }
-
     /// Waits until the directory entries that `list` found are durable.
     fn sync_names(&mut self) -> io::Result<()> {
         let Some(sync) = self.names_sync.take() else { return Ok(()) };
@@ -476,7 +404,7 @@ impl Disk for DirectDisk {
         let rounded = wanted.next_multiple_of(BLOCK_BYTES);
         let start = buffer.as_mut_ptr();
         // SAFETY: the range is in the buffer's capacity, and the buffer stays borrowed.
-        let read = unsafe { self.read_into(segment, offset_bytes, start, rounded, &mut |_| true) }?;
+        let read = unsafe { self.read_into(segment, offset_bytes, start, rounded, &mut |_| ()) }?;
         Ok(read.min(wanted))
     }
 
@@ -484,7 +412,7 @@ impl Disk for DirectDisk {
         &mut self,
         segment: u64,
         area: Area,
-        on_data: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
+        on_data: &mut dyn FnMut(&mut ReceivedPart<'_>),
     ) -> io::Result<(usize, Area)> {
         // If `on_data` panics, the kernel may still write to this memory, so it must not be freed.
         let mut area = ManuallyDrop::new(area);
@@ -635,13 +563,4 @@ impl std::fmt::Debug for DirectDisk {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(out, "log {} in {}", self.log, self.directory.path().display())
     }
-}
-
-/// Aborts the process when waiting for reads has failed. The kernel may still write into the
-/// caller's buffer at any time, so even unwinding, which frees that buffer, would be unsound.
-fn abort_reading(error: &io::Error) -> ! {
-    // The panic hook reports the error in the log.
-    let report = || panic!("the WAL's io_uring failed with reads in flight: {error}");
-    let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(report));
-    std::process::abort();
 }
