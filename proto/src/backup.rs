@@ -9,6 +9,10 @@ pub const WITHOUT_QUORUM: &str = "no leader confirms that this caller may take a
     --command-timeout 1h snapshot save FILE`, with --user if needed. If the member has a --wal-dir, \
     copy that too, and pass the copy";
 
+/// The error of a member that may serve a backup to the caller, but cannot tell whether it is complete.
+pub const MAY_BE_STALE: &str = "no leader confirms that this member has all acknowledged writes. If \
+    the other members do not return, `coredctl snapshot save --allow-stale FILE` saves what it has";
+
 /// The format of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {

@@ -86,13 +86,13 @@ pub(super) async fn users(client: Rc<Client>, directory: PathBuf) -> Result<Snap
 /// Downloads and maps a snapshot of the source, without its checksum.
 async fn snapshot(client: &Client, directory: &Path) -> Result<Bytes, Error> {
     let file = files::unnamed(directory)?;
-    snapshot::download(client, snapshot::Format::Native, &file, |_, _| ()).await.map_err(
-        |error| match error {
+    snapshot::download(client, snapshot::NATIVE, &file, |_, _| ()).await.map_err(|error| {
+        match error {
             snapshot::Error::Server(error) => Error::Source(error),
             snapshot::Error::File(error) => Error::Io(error),
             snapshot::Error::Corrupt(_) => Error::Checksum,
-        },
-    )?;
+        }
+    })?;
     // SAFETY: no other process can open the file, and this one does not change it any more.
     let mapped = unsafe { Mmap::map(&file)? };
     let bytes = mapped.len() - snapshot::SHA256_BYTES;

@@ -342,7 +342,7 @@ fn recover_names_the_best_survivor_and_asks_before_it_acts() {
     });
     let backup = cluster.members[1].place.data().with_extension("backup");
     let backup = backup.to_str().expect("UTF-8");
-    ctl::run(&ports[..2], &["snapshot", "save", backup]).expect("saved from m1");
+    ctl::run(&ports[..2], &["snapshot", "save", backup, "--allow-stale"]).expect("saved from m1");
     let status = ctl::run(&ports, &["snapshot", "status", backup, "-w", "json"]).expect("valid");
     assert!(status.contains(&format!("\"revision\":{revision},")), "{status}");
     cluster.members[0].process.kill();

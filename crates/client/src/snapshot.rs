@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::{self, Write as _};
 
-pub use cored_proto::backup::Format;
 use cored_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use sha2::{Digest as _, Sha256};
 
@@ -26,6 +25,10 @@ pub enum Error {
     Corrupt(String),
 }
 
+/// Requests a current backup in the format that is fastest to send and to restore.
+pub const NATIVE: SnapshotRequest =
+    SnapshotRequest { cored_native: true, cored_allow_stale: false };
+
 /// Whether a backup of this length ends with a checksum. The content before the checksum is always
 /// a multiple of 512 bytes.
 pub fn has_checksum(bytes: u64) -> bool {
@@ -35,16 +38,16 @@ pub fn has_checksum(bytes: u64) -> bool {
 /// Writes a backup to `file` and verifies its checksum. Returns the server's storage version, which
 /// is empty for older servers. On error, `file` may hold a partial backup.
 ///
-/// `format` is only a preference: etcd always sends its own format.
+/// etcd ignores the `request`'s fields, and always sends its own format.
 /// `progress` gets the bytes received so far, and the expected total.
 pub async fn download(
     client: &Client,
-    format: Format,
+    request: SnapshotRequest,
     mut file: &File,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<String, Error> {
     let mut stream = client.open(SnapshotRequest::PATH).await.map_err(Error::Server)?;
-    stream.send(&SnapshotRequest { cored_native: format == Format::Native }, true);
+    stream.send(&request, true);
     let mut sum = Sha256::new();
     let mut tail = Vec::new();
     let mut storage_version = String::new();

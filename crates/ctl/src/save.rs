@@ -5,8 +5,9 @@
 use std::fs::File;
 use std::path::Path;
 
-use cored_client::snapshot::{self, Error, Format};
+use cored_client::snapshot::{self, Error};
 use cored_proto::coredpb::ReportBackupRequest;
+use cored_proto::etcdserverpb::SnapshotRequest;
 
 use super::bucket::{Bucket, Cache};
 use super::client::Client;
@@ -16,10 +17,15 @@ use super::{file, process};
 
 /// Downloads a backup to `path`, replacing any existing file. Returns the server's storage version,
 /// which is empty for older servers.
-pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String, Failure> {
+pub async fn save(
+    client: &Client,
+    request: SnapshotRequest,
+    path: &Path,
+) -> Result<String, Failure> {
     let (part, file) = file::begin(path)?;
     let mut progress = Progress::new("Receiving a snapshot".to_owned());
-    let received = snapshot::download(client, format, &file, |done, all| progress.bytes(done, all));
+    let received =
+        snapshot::download(client, request, &file, |done, all| progress.bytes(done, all));
     let version = received.await.map_err(|error| match error {
         Error::Server(source) => {
             Failure::Server { endpoint: client.settings().endpoints.join(","), source }
@@ -34,7 +40,7 @@ pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String
 /// Like [`save`], for the object `name`. The backup is verified before its upload begins.
 pub async fn save_to_bucket(
     client: &Client,
-    format: Format,
+    request: SnapshotRequest,
     bucket: &Bucket,
     name: &str,
 ) -> Result<String, Failure> {
@@ -43,7 +49,7 @@ pub async fn save_to_bucket(
     let saved = async {
         // The member counts a complete download in etcd's format as a backup.
         bucket.check_access(name).await?;
-        let version = save(client, format, &path).await?;
+        let version = save(client, request, &path).await?;
         bucket.upload(name, &File::open(&path).map_err(Failure::file(&path))?).await?;
         Ok(version)
     };

@@ -3,11 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cored_client::snapshot::Format;
 use cored_config::{Config, EarlyExit, Url};
 use cored_follow::all;
 use cored_proto::backup::WITHOUT_QUORUM;
-use cored_proto::etcdserverpb::{MemberListRequest, StatusRequest};
+use cored_proto::etcdserverpb::{MemberListRequest, SnapshotRequest, StatusRequest};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -33,6 +32,9 @@ pub enum Snapshot {
         /// Use cored's native format, which is faster for a large store but unreadable by etcd.
         #[arg(long)]
         native: bool,
+        /// Accept a backup that may lack the latest writes. It needs no quorum.
+        #[arg(long)]
+        allow_stale: bool,
         #[command(flatten)]
         bucket: BucketFlags,
     },
@@ -62,14 +64,17 @@ impl Snapshot {
     pub async fn run(self, context: Context, name: Name) -> Outcome {
         let out = &context.out;
         match self {
-            Snapshot::Save { words, native, bucket } => {
+            Snapshot::Save { words, native, allow_stale, bucket } => {
                 let [file] = exactly(&words, "snapshot save expects one argument <filename>")?;
                 let client = choose_member(context.client()?, name).await?;
-                let format = if native { Format::Native } else { Format::Etcd };
+                let request =
+                    SnapshotRequest { cored_native: native, cored_allow_stale: allow_stale };
                 let save = async {
                     match bucket.object(file)? {
-                        Some((to, name)) => save::save_to_bucket(&client, format, &to, &name).await,
-                        None => save::save(&client, format, file).await,
+                        Some((to, name)) => {
+                            save::save_to_bucket(&client, request, &to, &name).await
+                        }
+                        None => save::save(&client, request, file).await,
                     }
                 };
                 let saved = if context.has_command_timeout() {

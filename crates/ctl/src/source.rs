@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use cored_client::ClusterIdentity;
 use cored_client::revisions::{self, Changes, Revisions};
-use cored_client::snapshot::Format;
 use cored_follow::feed::{self, Download, Snapshot};
 use cored_follow::{Clock, Error as FollowError, Sleep};
 use cored_proto::etcdserverpb::{HashKvRequest, HashKvResponse};
@@ -114,7 +113,7 @@ impl feed::Session for Session {
         let client = Rc::clone(&self.source.client);
         let (mut sender, download) = futures_channel::oneshot::channel();
         let saved = async move {
-            match save::save(&client, Format::Native, &path).await {
+            match save::save(&client, cored_client::snapshot::NATIVE, &path).await {
                 Err(Failure::Server { source, .. }) => return Err(source.into()),
                 saved => saved?,
             };

@@ -870,6 +870,9 @@ pub struct SnapshotRequest {
     /// Requests cored's native format instead of etcd's. etcd ignores this field.
     #[prost(bool, tag = "1000")]
     pub cored_native: bool,
+    /// Accepts a backup that may lack acknowledged writes, which needs no quorum. etcd ignores this field.
+    #[prost(bool, tag = "1001")]
+    pub cored_allow_stale: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotResponse {

@@ -489,6 +489,7 @@ Field { name: "response_txn", json_name: "responseTxn", number: 4, repeated: fal
 ] };
 static ETCDSERVERPB__SNAPSHOTREQUEST: Shape = Shape { name: "etcdserverpb.SnapshotRequest", oneofs: &[], fields: &[
 Field { name: "coredNative", json_name: "coredNative", number: 1000, repeated: false, oneof: None, kind: Kind::Bool },
+Field { name: "coredAllowStale", json_name: "coredAllowStale", number: 1001, repeated: false, oneof: None, kind: Kind::Bool },
 ] };
 static ETCDSERVERPB__SNAPSHOTRESPONSE: Shape = Shape { name: "etcdserverpb.SnapshotResponse", oneofs: &[], fields: &[
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },

@@ -379,6 +379,25 @@ fn a_lagging_member_catches_up_with_a_later_token() {
     heal_during(&scene.network, call);
 }
 
+#[test]
+fn a_backup_from_a_member_that_lags_has_every_acknowledged_write() {
+    let cluster = Cluster::start();
+    let leader = cluster.leader(&[0, 1, 2]);
+    let lagging = &cluster.members[(leader + 1) % 3];
+    let mut http = Http::connect(cluster.ports()[leader]);
+    let value = "x".repeat(1 << 20);
+    lagging.process.signal(libc::SIGSTOP);
+    let put = |_| http.put("k", &value).expect("a response").expect("a put");
+    let acknowledged = (0..40).map(put).max().expect("a revision");
+    lagging.process.signal(libc::SIGCONT);
+    let file = lagging.place.directory.path().join("backup").display().to_string();
+    let run = |arguments: &[&str]| common::ctl::run(&[lagging.place.client], arguments);
+    // It fails if the member takes too long to catch up.
+    wait_until("a backup is saved", || run(&["snapshot", "save", &file]).is_ok());
+    let status = run(&["snapshot", "status", &file, "-w=json"]).expect("a backup");
+    assert!(status.contains(&format!(r#""revision":{acknowledged},"#)), "{status}");
+}
+
 /// The member cannot have missed `auth enable` by a majority that is still running.
 #[test]
 fn the_survivor_of_a_cluster_without_users_can_be_backed_up() {
@@ -387,7 +406,13 @@ fn the_survivor_of_a_cluster_without_users_can_be_backed_up() {
     cluster.members[2].process.kill();
     let file = cluster.members[0].place.directory.path().join("backup");
     let mut save = common::ctl::command(&cluster.ports()[..1], &["snapshot", "save"]);
-    common::ctl::output(save.arg(file)).expect("a backup");
+    // The others may have acknowledged writes that it lacks.
+    save.arg(&file);
+    wait_until("it names the flag", || {
+        common::ctl::output(&mut save).expect_err("no quorum").contains("--allow-stale")
+    });
+    assert!(!file.exists());
+    common::ctl::output(save.arg("--allow-stale")).expect("a backup");
     assert_eq!(cluster.call(0, "/v3/maintenance/status", &json!({})).0, 200);
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cored_conditions::Kind;
 use cored_engine::request::{self, CheckpointResult, Request};
-use cored_proto::backup::Format;
+use cored_proto::backup::{Format, MAY_BE_STALE};
 use cored_proto::{coredpb, etcdserverpb as pb};
 use sha2::{Digest, Sha256};
 
@@ -84,6 +84,20 @@ impl Api {
         Ok(coredpb::ReportBackupResponse { header: Some(self.queue.header(0)) })
     }
 
+    /// Waits until this member has applied every write that was acknowledged before the call.
+    async fn catch_up_for_backup(&self, call: &Call) -> Result<(), Status> {
+        match self.maintain(call, request::ReadIndex).await {
+            Ok(_) => Ok(()),
+            // Unlike `Unavailable`, this code keeps etcdctl from retrying indefinitely.
+            Err(status)
+                if status.code == Code::Unavailable && self.settings.leader.id().is_none() =>
+            {
+                Err(Status::fixed(Code::FailedPrecondition, MAY_BE_STALE))
+            }
+            Err(status) => Err(status),
+        }
+    }
+
     /// Takes a checkpoint and streams it at the client's pace.
     pub(crate) async fn snapshot(
         &self,
@@ -93,6 +107,9 @@ impl Api {
     ) -> Result<(), Status> {
         let backups = self.backups.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
         let format = if request.cored_native { Format::Native } else { Format::Etcd };
+        if !request.cored_allow_stale {
+            self.catch_up_for_backup(call).await?;
+        }
         let _pin = (format == Format::Etcd).then(|| self.settings.pins.pin_history());
         if self.maintain(call, request::Checkpoint).await?.body == CheckpointResult::Failed {
             let cause = match self.settings.conditions.get(Kind::CheckpointsFail) {

@@ -70,7 +70,7 @@ fn a_backup_is_streamed_in_blobs_and_ends_with_its_digest() {
     let offsets = [0, 1 << 10, (1 << 10) + 1, 150 << 10, 200 << 10];
     let chunks = offsets.windows(2).map(|cut| whole.slice(cut[0]..cut[1])).collect();
     let (mut world, mut stream) = world(&ChunkedBackup::new(chunks));
-    let requests = [Request::Checkpoint, Request::Watermark];
+    let requests = [Request::ReadIndex, Request::Checkpoint, Request::Watermark];
     assert_eq!(world.model.requests, requests, "has acknowledged writes, and is still permitted");
     let responses = receive_all(&mut world, &mut stream);
     assert_eq!(stream.end, None);
