@@ -45,22 +45,6 @@ fn a_ttl_grants_a_lease_whose_id_works_everywhere() {
     }
 }
 
-#[test]
-fn a_withdrawn_flag_fails_with_its_replacement() {
-    let error =
-        |line: &str| ctl::output(ctl::without_timeouts().args(line.split(' '))).expect_err(line);
-    for (line, replacement) in [
-        ("put a 1 --ttl 30s", "`lease grant` and `put --lease`"),
-        ("put --ttl=30s a 1", "`lease grant` and `put --lease`"),
-        ("follow reseed --yes", "a new migration"),
-        ("follow take-over --without-source", "`snapshot save`"),
-        ("make-mirror --exact 127.0.0.1:1", "`snapshot save`"),
-    ] {
-        assert_has(&error(line), &["was withdrawn", replacement]);
-    }
-    assert_has(&error("lease grant --ttl 30"), &["unknown flag: --ttl"]);
-}
-
 /// Sends a request with the body `v` and further header lines to `/v3/kv/raw/`.
 fn raw(server: &Server, verb: &str, path: &str, headers: &str) -> common::http::Response {
     let mut http = server.http();

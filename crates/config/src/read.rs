@@ -274,10 +274,6 @@ fn to_go_error(error: &clap::Error) -> EarlyExit {
     };
     let name = named.trim_start_matches('-').split(['=', ' ']).next().unwrap_or_default();
     match error.kind() {
-        ErrorKind::UnknownArgument if name == "follow-reads" => usage(
-            "-follow-reads was withdrawn, because -follow is only a live migration: for disaster \
-             recovery, use `coredctl archive` instead",
-        ),
         ErrorKind::UnknownArgument => usage(&format!("flag provided but not defined: -{name}")),
         ErrorKind::InvalidValue | ErrorKind::TooFewValues | ErrorKind::WrongNumberOfValues => {
             usage(&format!("flag needs an argument: -{name}"))

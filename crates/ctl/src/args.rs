@@ -9,14 +9,6 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::failure::{Code, Failure};
 use crate::go;
 
-/// The flags and subcommands that earlier releases had: the command, the name, and what replaces it.
-const WITHDRAWN: [(&str, &str, &str); 4] = [
-    ("put", "--ttl", "`lease grant` and `put --lease`"),
-    ("follow", "reseed", "a new migration"),
-    ("take-over", "--without-source", "`snapshot save` at the new cluster, and a restore"),
-    ("make-mirror", "--exact", "`snapshot save` and `snapshot restore`"),
-];
-
 /// The name this binary was invoked as.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Name {
@@ -63,12 +55,6 @@ pub fn failure(error: &clap::Error) -> Failure {
     // clap's text includes the flag's value. Keep only the name.
     let flag = argument.split([' ', '=', '[']).next().unwrap_or_default();
     let subcommand = text(ContextKind::InvalidSubcommand);
-    for (command, name, replacement) in WITHDRAWN {
-        if (flag == name || subcommand == name) && std::env::args_os().any(|word| word == command) {
-            let text = format!("`{command} {name}` was withdrawn: use {replacement} instead");
-            return Failure::new(Code::Error, text);
-        }
-    }
     let shown = match error.kind() {
         ErrorKind::UnknownArgument if flag.starts_with("--") => format!("unknown flag: {flag}"),
         ErrorKind::UnknownArgument => {
