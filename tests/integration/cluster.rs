@@ -359,6 +359,38 @@ fn a_member_without_a_leader_reports_it() {
     }
 }
 
+/// The flag stays in the survivor's configuration, and the survivor later starts before the others.
+#[test]
+fn a_leftover_flag_forces_no_second_cluster() {
+    if common::skips_other_server() {
+        return;
+    }
+    let force = |command: &mut std::process::Command| _ = command.arg("--force-new-cluster");
+    let mut cluster = Cluster::start();
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    cluster.restart_with(1, force);
+    cluster.wait_ready(1);
+    cluster.grow(1, false);
+    let ids = cluster.member_ids(1);
+    assert_eq!(ids.len(), 2);
+
+    [1, 3].into_iter().for_each(|at| cluster.members[at].process.kill());
+    cluster.restart_with(1, force);
+    assert!(cluster.members[1].process.output.wait_for("read the logs", 0));
+    cluster.restart(3);
+    cluster.wait_ready(1);
+    assert_eq!(cluster.member_ids(1), ids);
+
+    // After a startup without it, the flag is a new request.
+    cluster.members[1].process.kill();
+    cluster.restart(1);
+    cluster.wait_ready(1);
+    [1, 3].into_iter().for_each(|at| cluster.members[at].process.kill());
+    cluster.restart_with(1, force);
+    cluster.wait_ready(1);
+    assert_eq!(cluster.member_ids(1).len(), 1);
+}
+
 /// The other members are permanently lost. The survivor continues with `--force-new-cluster` and
 /// gains new members.
 #[test]

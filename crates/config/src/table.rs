@@ -514,7 +514,7 @@ pub const FLAGS: &[Flag] = &[
         "false",
         Form::Bool,
         "Remove all other members and continue with this member's data. Use only after a permanent loss\n\
-         of quorum. Unset it afterwards: every restart with this flag removes the other members again.",
+         of quorum. It acts once: it is ignored if the previous startup had it too.",
     ),
     own(
         "cores",

@@ -8,11 +8,16 @@
 //! The flag is rejected if another member responds: the others would continue without this one, and
 //! clients would see two clusters. The new cluster has its own incarnation ID, so its members and
 //! the old ones reject each other.
+//!
+//! The flag acts only if the previous startup did not have it. Suppose that it stays in the
+//! configuration while new members join, and that all of them are later stopped. If this member then
+//! started first and removed the others again, there would be two clusters.
 
 use std::time::Duration;
 
 use cored_client::{Client, Down, Reason, Settings, probe_peer};
 use cored_config::Config;
+use cored_disk::data_dir::DataDirectory;
 use cored_net::tls;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
@@ -21,6 +26,24 @@ use crate::cluster::peers;
 use crate::failure::Failure;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether this startup removes the other members. If so, the caller notes the flag in `data_dir` once
+/// that has happened. Otherwise it is noted here.
+pub(super) fn is_due(config: &Config, data_dir: &DataDirectory) -> Result<bool, Failure> {
+    if config.force_new_cluster && data_dir.had_force_flag()? {
+        tracing::warn!(
+            "--force-new-cluster is ignored, because the previous startup had it too. Remove the \
+             flag. If the quorum has been lost again, use `coredctl recover`"
+        );
+        return Ok(false);
+    }
+    // As in etcd, the flag has no effect on a member's first startup.
+    if config.force_new_cluster && data_dir.has_data() {
+        return Ok(true);
+    }
+    data_dir.note_force_flag(config.force_new_cluster)?;
+    Ok(false)
+}
 
 /// Fails if another member is running. A single member is forced too, because its directory may be an
 /// older copy.

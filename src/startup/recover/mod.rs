@@ -105,6 +105,7 @@ impl StoredState {
         reserve: &DiskReserve,
     ) -> Result<StoredState, Failure> {
         set_startup_step(LOADING);
+        let is_forced = force_new_cluster::is_due(config, &data_dir)?;
         let huge_pages = cored_os::allow_huge_pages(false);
         allocator::set_limit(cored_os::memory_bytes());
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
@@ -114,7 +115,7 @@ impl StoredState {
         let open = |data_dir: &DataDirectory| open_checkpoints(data_dir, &settings);
         let mut opened = open(&data_dir);
         if let Err(error @ cored_disk::Error::Index { .. }) = &opened
-            && !config.force_new_cluster
+            && !is_forced
             && repair(error, &mut data_dir, config, io, peer_tls).map_err(corrupt)?
         {
             began = Instant::now();
@@ -141,8 +142,6 @@ impl StoredState {
         }
         let state = checkpoints.state().map_err(|error| corrupt(error.into()))?;
         let checkpoint = checkpoints.checkpoint().cloned();
-        // As in etcd, the flag has no effect on a member's first startup.
-        let is_forced = config.force_new_cluster && data_dir.has_data();
         let directory = WalDirectory::open(&config.wal_dir, io.clone())?;
         let mut open =
             || open_logs(&mut data_dir, config, &directory, &state, checkpoint.as_ref(), is_forced);
@@ -235,12 +234,15 @@ fn open_logs(
     let configuration = logs.recovery.start.control.known_members(&members.configuration);
     force_new_cluster::check(config, &Members { configuration, ..members.clone() })?;
     let mut startup = data_dir.startup(config, directory, state, checkpoint);
-    Ok(startup.force_new_cluster(
+    let logs = startup.force_new_cluster(
         logs,
         &members.configuration,
         data_dir::random(),
         cored_os::unix_ms(),
-    )?)
+    )?;
+    // After a crash before this, forcing again is harmless, because no member can have joined.
+    data_dir.note_force_flag(true)?;
+    Ok(logs)
 }
 
 fn log_settings(prepared: &Prepared, identity: &Identity) {

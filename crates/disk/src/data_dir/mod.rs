@@ -33,6 +33,9 @@ pub use crate::identity::{IDENTITY, Identity, read_identity, write};
 /// The lock file in `member`. It holds the ID of the last process that has locked it.
 pub const LOCK: &str = "lock";
 
+/// An empty file in `member`, which exists if the latest startup had `--force-new-cluster`.
+const FORCED: &str = "forced";
+
 /// The directory in `member` in which new data is [staged](crate::staging).
 pub(super) const STAGED: &str = "staged";
 
@@ -182,6 +185,24 @@ impl DataDirectory {
     /// Returns whether there is data from an earlier run or a restore.
     pub fn has_data(&self) -> bool {
         !self.identity.logs.is_empty() || self.identity.checkpoint
+    }
+
+    /// Whether the latest startup had `--force-new-cluster`.
+    pub fn had_force_flag(&self) -> Result<bool, Error> {
+        let file = self.path.join(FORCED);
+        file.try_exists().map_err(Error::directory(&file))
+    }
+
+    /// Durably records whether this startup has `--force-new-cluster`.
+    pub fn note_force_flag(&self, is_set: bool) -> Result<(), Error> {
+        if self.had_force_flag()? == is_set {
+            return Ok(());
+        }
+        let file = self.path.join(FORCED);
+        let changed = if is_set { File::create(&file).map(drop) } else { fs::remove_file(&file) };
+        changed
+            .and_then(|()| OsFileSystem.sync_directory(&self.path))
+            .map_err(Error::directory(&file))
     }
 
     /// Loads the latest checkpoint without a cache, and changes nothing on disk.
