@@ -115,12 +115,12 @@ async fn live(
         start_tasks(shared, &queue, has_peers, setup.engine_requests, &events);
     }
     let exit_events = events.clone();
-    let serves = move || {
+    let serves = move |keys| {
         if let Some(open) = open_later {
             open();
         }
         // The receiver is only dropped when the process exits.
-        let _ = events.send(Event::Serves);
+        let _ = events.send(Event::Serves { keys });
     };
     drive_loop::drive(Parts {
         engine,

@@ -78,7 +78,10 @@ impl IoMethods {
 /// Events for the main thread.
 #[derive(Debug)]
 pub(crate) enum Event {
-    Serves,
+    Serves {
+        /// The live keys of its shards.
+        keys: usize,
+    },
     Removed,
     /// The given peer rejected this member, because it knows it under a different directory ID.
     Rejected(u64),

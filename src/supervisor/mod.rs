@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use cored_config::{Config, Url};
+use cored_config::Url;
 use cored_disk::data_dir::DataDirectory;
 use cored_engine::STOP_MS;
 use cored_wal::disk::direct::IoBackend;
@@ -19,7 +19,7 @@ use crate::logging;
 use crate::monitoring::conditions::startup::end_startup;
 use crate::process::restart::restart_process;
 use crate::process::systemd;
-use crate::shared::{Event, IoMethods, Shared};
+use crate::shared::{Event, Shared};
 use clients::Clients;
 
 /// How long in-flight calls may continue during shutdown.
@@ -44,6 +44,7 @@ pub(crate) struct Running {
 pub(crate) fn supervise(mut member: Running) -> Result<(), Failure> {
     let Running { clients, shared, received, .. } = &mut member;
     let mut serving = 0;
+    let mut keys = 0;
     let mut running = shared.config.cores;
     // Readiness needs one event per core, plus one for the initial corruption check.
     let expected = running + u16::from(shared.has_initial_corrupt_check);
@@ -60,14 +61,16 @@ pub(crate) fn supervise(mut member: Running) -> Result<(), Failure> {
                 return Err(cored_disk::Error::Removed { path: shared.config.member_dir() }.into());
             }
             Ok(Event::Failed(failure) | Event::Compared(Err(failure))) => return Err(failure),
-            Ok(event @ (Event::Serves | Event::Compared(Ok(())))) => {
-                if let Event::Compared(_) = event {
+            Ok(event @ (Event::Serves { .. } | Event::Compared(Ok(())))) => {
+                if let Event::Serves { keys: more } = event {
+                    keys += more;
+                } else {
                     clients.accept()?;
                     end_startup();
                 }
                 serving += 1;
                 if serving == expected {
-                    announce_readiness(&shared.config, shared.io);
+                    announce_readiness(shared, keys);
                 }
             }
             Ok(event @ (Event::Signal(_) | Event::Removed | Event::Replaced))
@@ -110,9 +113,11 @@ pub(crate) fn supervise(mut member: Running) -> Result<(), Failure> {
 }
 
 /// Also prints the banner on a terminal, and warns about client URLs that are open to the network.
-fn announce_readiness(config: &Config, io: IoMethods) {
+fn announce_readiness(shared: &Shared, keys: usize) {
+    let Shared { config, io, order, .. } = shared;
+    tracing::info!(revision = order.watermark().0, keys, "serving the data");
     if logging::is_human_readable(&config.log) {
-        logging::print_stderr(&banner::text(config, io));
+        logging::print_stderr(&banner::text(config, *io));
     }
     let is_open = |url: &&Url| {
         let is_guarded = url.is_secure() && config.client_tls.requires_certificate();

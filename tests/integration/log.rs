@@ -216,3 +216,35 @@ fn an_abnormal_exit_is_logged_at_level_fatal() {
         assert!(!status.success() && text.matches(start).count() == 1, "{flag}: {text}");
     }
 }
+
+#[test]
+fn each_start_says_what_data_the_member_has() {
+    if common::skips_other_server() {
+        return;
+    }
+    let data = |server: &Server| {
+        let text = server.process.output.text();
+        let line = |message: &str| {
+            let line = text.lines().rfind(|line| line.contains(message)).expect(message);
+            serde_json::from_str::<Value>(line).expect("JSON")
+        };
+        let opened = line("opened the data");
+        let serving = line("serving the data");
+        json!([opened["origin"], opened["revision"], serving["revision"], serving["keys"]])
+    };
+    let mut server = Server::start();
+    assert_eq!(data(&server), json!(["new data directory", 1, 1, 0]));
+    for key in ["a", "b", "c", "a"] {
+        server.put(key, "1");
+    }
+    server.crash();
+    assert_eq!(data(&server), json!(["existing", 5, 5, 3]));
+
+    let place = ServerSetup::new();
+    let backup = place.directory.path().join("backup").display().to_string();
+    let data_dir = format!("--data-dir={}", place.data().display());
+    common::ctl::run(&[server.port()], &["snapshot", "save", &backup]).expect("saved");
+    common::ctl::run(&[server.port()], &["snapshot", "restore", &backup, &data_dir])
+        .expect("restored");
+    assert_eq!(data(&Server::start_in(place, |_| ())), json!(["restored", 5, 5, 3]));
+}

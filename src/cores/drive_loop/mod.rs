@@ -93,8 +93,8 @@ pub(super) struct Parts<D> {
     pub accepts_early: bool,
     /// Whether it invites applicants while it leads, which it does with `--membership auto`.
     pub invites: bool,
-    /// Called once, when the engine starts serving.
-    pub serves: Option<Box<dyn FnOnce()>>,
+    /// Called once, when the engine starts serving, with the live keys of its shards.
+    pub serves: Option<Box<dyn FnOnce(usize)>>,
     /// Called once, when the process must exit: the member was removed from the cluster
     /// ([`Event::Removed`]), or its data is unusable ([`Event::Failed`]).
     pub on_exit: Option<Box<dyn FnOnce(Event)>>,
@@ -362,12 +362,13 @@ impl<D: Disk> DriveLoop<D> {
 
     fn carry_out_rare(&mut self, effect: Effect) -> Result<(), cored_wal::Error> {
         let invites = self.parts.invites;
-        let Parts { log, links, queue, metrics, reserve, background, serves, .. } = &mut self.parts;
+        let Parts { engine, log, links, queue, metrics, reserve, background, serves, .. } =
+            &mut self.parts;
         match effect {
             Effect::Serve => {
                 queue.open();
                 if let Some(serves) = serves.take() {
-                    serves();
+                    serves(engine.stats().keys);
                 }
             }
             Effect::Fail(upto, error) => queue.fail(upto, error),

@@ -23,8 +23,33 @@ pub(super) struct Opened {
     pub reserve_thread: ReserveThread,
     pub reserve: DiskReserve,
     pub network: Network,
+    pub origin: DataOrigin,
     pub data_dir: DataDirectory,
     pub prepared: Prepared,
+}
+
+/// How the data directory came to have its data.
+#[derive(Clone, Copy)]
+pub(super) enum DataOrigin {
+    /// It has none. A member that joins a cluster then copies some.
+    New,
+    /// A member has run on it.
+    Existing,
+    /// It has a backup, or a standby's copy of its source, on which no member has run yet.
+    Restored,
+    /// It was etcd's until this startup.
+    Converted,
+}
+
+impl DataOrigin {
+    pub fn text(self) -> &'static str {
+        match self {
+            DataOrigin::New => "new data directory",
+            DataOrigin::Existing => "existing",
+            DataOrigin::Restored => "restored",
+            DataOrigin::Converted => "converted from etcd",
+        }
+    }
 }
 
 pub(super) struct Network {
@@ -36,7 +61,7 @@ pub(super) struct Network {
 pub(super) fn open(mut prepared: Prepared) -> Result<Opened, Failure> {
     disk_reserve::fit_to_disk(&mut prepared.config);
     let config = &prepared.config;
-    let data_dir = open_directory(config)?;
+    let (data_dir, origin) = open_directory(config)?;
     let client_tls = tls::for_clients(config)?;
     let peer_tls = Arc::new(tls::for_peers(config)?);
     let first_members = data_dir.identity().configuration.members.len();
@@ -45,18 +70,19 @@ pub(super) fn open(mut prepared: Prepared) -> Result<Opened, Failure> {
     let wal_bytes = config.checkpoint_wal_bytes;
     let (reserve, reserve_thread) =
         DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, wal_bytes);
-    Ok(Opened { reserve_thread, reserve, network, data_dir, prepared })
+    Ok(Opened { reserve_thread, reserve, network, origin, data_dir, prepared })
 }
 
 /// Converts, replaces, seeds or creates the data directory, if it needs that.
-fn open_directory(config: &Config) -> Result<DataDirectory, Failure> {
+fn open_directory(config: &Config) -> Result<(DataDirectory, DataOrigin), Failure> {
     // So that a wrong certificate changes nothing.
     tls::check_certificates(config)?;
     certificates::read(config);
     let unusable_data = std::env::var(UNUSABLE_DATA_VARIABLE).ok();
     let mut standby = None;
+    let mut is_converted = false;
     if unusable_data.is_none() {
-        convert(config)?;
+        is_converted = convert(config)?;
         cored_disk::staging::resume(config)?;
         standby = standby::begin(config)?;
     }
@@ -69,5 +95,14 @@ fn open_directory(config: &Config) -> Result<DataDirectory, Failure> {
         DataDirectory::open(config, || begin().map_err(Failure::from))?
     };
     mounts::watch(config, &data_dir).map_err(system("watch the data directory"))?;
-    Ok(data_dir)
+    let origin = if is_converted {
+        DataOrigin::Converted
+    } else if !data_dir.has_data() {
+        DataOrigin::New
+    } else if data_dir.identity().logs.is_empty() {
+        DataOrigin::Restored
+    } else {
+        DataOrigin::Existing
+    };
+    Ok((data_dir, origin))
 }

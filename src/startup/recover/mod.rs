@@ -56,12 +56,14 @@ pub(super) struct StoredState {
 }
 
 pub(super) fn recover(opened: Opened) -> Result<Recovered, Failure> {
-    let Opened { prepared, data_dir, network, reserve, reserve_thread } = opened;
+    let Opened { prepared, data_dir, origin, network, reserve, reserve_thread } = opened;
     let Prepared { config, io, .. } = &prepared;
     let stored = StoredState::read(data_dir, config, &io.logs, &network.peer_tls, &reserve)?;
     let StoredState { data_dir, logs, took, .. } = &stored;
     log_settings(&prepared, data_dir.identity());
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
+    let (_, end) = logs.recovery.start.committed.exposed;
+    tracing::info!(origin = origin.text(), revision = end.revision.0, "opened the data");
     Ok(Recovered { stored, reserve_thread, reserve, network, prepared })
 }
 

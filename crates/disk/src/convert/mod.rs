@@ -35,25 +35,26 @@ use etcd_directory::EtcdDirectory;
 /// The subdirectory of `snap` and of the WAL directory that keeps etcd's files.
 const ORIGINAL: &str = "etcd-original";
 
-/// Converts the data directory if it is etcd's, or finishes an interrupted conversion.
+/// Converts the data directory if it is etcd's, or finishes an interrupted conversion. Returns whether
+/// it has done either.
 ///
 /// # Errors
 /// - [`Error::Etcd`] if the etcd data cannot be converted, [`Error::Locked`] while etcd is
 ///   using it, [`Error::IndexMemory`] or [`Error::OlderRelease`]. Nothing has changed in these cases.
 /// - [`Error::Directory`]. The next call resumes the conversion.
-pub fn convert(config: &Config) -> Result<(), Error> {
+pub fn convert(config: &Config) -> Result<bool, Error> {
     let member = data_dir::member_dir(&config.data_dir)?;
     if data_dir::has_etcd_db(&member) {
         let etcd = EtcdDirectory::lock(config)?;
         stage(config, &etcd)?;
         let lock = data_dir::lock(&member)?;
         data_dir::write_placeholder(&member).map_err(Error::directory(&member))?;
-        install(config, lock)
+        install(config, lock).map(|()| true)
     } else if member.join(COMMITTED).exists() && member.join(SNAP).join(ORIGINAL).exists() {
-        install(config, data_dir::lock(&member)?)
+        install(config, data_dir::lock(&member)?).map(|()| true)
     } else if wal::segments(&config.wal_dir).map_err(Error::directory(&config.wal_dir))?.is_empty()
     {
-        Ok(())
+        Ok(false)
     } else {
         let wal_dir = config.wal_dir.display();
         Err(rejected(

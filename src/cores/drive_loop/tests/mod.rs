@@ -205,9 +205,9 @@ fn serves(
     client: Option<Client>,
     queue: &Rc<RequestQueue>,
     shutdown: Arc<Shutdown>,
-) -> Box<dyn FnOnce()> {
+) -> Box<dyn FnOnce(usize)> {
     let queue = Rc::clone(queue);
-    Box::new(move || {
+    Box::new(move |_keys| {
         runtime::spawn(async move {
             if let Some(client) = client {
                 client(queue).await;
