@@ -2,23 +2,17 @@
 
 use std::path::PathBuf;
 
-use cored_config::tls::{CertificateFilter, Tls};
+use cored_config::tls::Tls;
 use cored_config::{Config, Url};
 use cored_net::tls::{self, Server};
 
 use crate::failure::Failure;
 
 /// Builds the peer TLS settings. With `--peer-auto-tls` the member generates a self-signed
-/// certificate on first startup, and the flags that restrict accepted certificates are ignored, as
-/// in etcd.
+/// certificate on first startup, and verifies none.
 pub(crate) fn for_peers(config: &Config) -> Result<Tls, Failure> {
     let given = config.peer_tls.clone();
     let tls = if given.auto && given.pair.is_none() {
-        if given.requires_certificate() || given.allowed != CertificateFilter::All {
-            tracing::warn!(
-                "with --peer-auto-tls the certificates of other members are not checked"
-            );
-        }
         let hosts: Vec<_> = config.listen_peer_urls.iter().map(|url| url.host.clone()).collect();
         let directory = config.data_dir.join("fixtures/peer");
         let pair = Some(tls::make_self_signed(&directory, &hosts, given.auto_years)?);

@@ -103,7 +103,7 @@ pub enum Version {
     Tls13,
 }
 
-/// Why the TLS flags are invalid. The texts match etcd's.
+/// Why the TLS flags are invalid. Where etcd has the same check, the text matches etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")]
@@ -126,6 +126,9 @@ pub enum Error {
     Validity,
     #[error("unexpected TLS cipher suite {0:?}")]
     Suite(String),
+    /// etcd starts, and admits those whom the setting was meant to keep out.
+    #[error("{setting} would restrict nobody, because {why}")]
+    NoEffect { setting: &'static str, why: &'static str },
 }
 
 /// Reads the flags that start with `prefix`, which is empty or `peer-`.
@@ -172,6 +175,61 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
         max,
         cipher_suites,
     })
+}
+
+/// Fails if a setting that restricts clients would not be applied. `is_secure` says whether any of their
+/// listeners uses TLS.
+pub(super) fn check_client_restrictions(tls: &Tls, is_secure: bool) -> Result<(), Error> {
+    let demands = [
+        (tls.client_cert_auth, "--client-cert-auth"),
+        (tls.trusted_ca_file.is_some(), "--trusted-ca-file"),
+    ];
+    let filters = [
+        (tls.crl_file.is_some(), "--client-crl-file"),
+        (tls.allowed != CertificateFilter::All, "the list of allowed client names"),
+    ];
+    if !is_secure {
+        let why =
+            "no client URL uses TLS. Put https:// into --listen-client-urls, or remove the setting";
+        reject_any(&[demands, filters].concat(), why)
+    } else if !tls.requires_certificate() {
+        reject_any(&filters, "clients need no certificate. Add --trusted-ca-file")
+    } else {
+        Ok(())
+    }
+}
+
+/// Like [`check_client_restrictions`], for peers.
+///
+/// The CA and the CRL also apply to the peers that this member dials. A cluster that switches to TLS
+/// needs them on members that still listen without it.
+pub(super) fn check_peer_restrictions(tls: &Tls, is_secure: bool) -> Result<(), Error> {
+    let demand = (tls.client_cert_auth, "--peer-client-cert-auth");
+    let authority = (tls.trusted_ca_file.is_some(), "--peer-trusted-ca-file");
+    let revoked = (tls.crl_file.is_some(), "--peer-crl-file");
+    let names = (tls.allowed != CertificateFilter::All, "the list of allowed peer names");
+    if tls.auto && tls.pair.is_none() {
+        let why = "--peer-auto-tls verifies no certificate. Use --peer-cert-file and --peer-key-file instead";
+        reject_any(&[demand, authority, revoked, names], why)
+    } else if !is_secure {
+        let why =
+            "no peer URL uses TLS. Put https:// into --listen-peer-urls, or remove the setting";
+        let is_switching = tls.pair.is_some();
+        let dialing: &[_] = if is_switching { &[] } else { &[authority, revoked] };
+        reject_any(&[&[demand, names], dialing].concat(), why)
+    } else if !tls.requires_certificate() {
+        reject_any(&[revoked, names], "peers need no certificate. Add --peer-trusted-ca-file")
+    } else {
+        Ok(())
+    }
+}
+
+/// Fails with the first of the `settings` that is given.
+fn reject_any(settings: &[(bool, &'static str)], why: &'static str) -> Result<(), Error> {
+    match settings.iter().find(|(is_given, _)| *is_given) {
+        Some(&(_, setting)) => Err(Error::NoEffect { setting, why }),
+        None => Ok(()),
+    }
 }
 
 fn allowed(values: &Values, is_peer: bool) -> Result<CertificateFilter, Error> {

@@ -105,6 +105,9 @@ pub(super) fn config(
     {
         return Err(Error::PeerCertificate(url.to_string().replace("https://", "")));
     }
+    let has_client_tls = client_urls().chain(&listen_metrics_urls).any(Url::is_secure);
+    tls::check_client_restrictions(&client_tls, has_client_tls)?;
+    tls::check_peer_restrictions(&peer_tls, listen_peer_urls.iter().any(Url::is_secure))?;
     listen_peer_urls
         .iter()
         .for_each(|url| warn_of_unused(&peer_tls, url, &UNUSED_BY_PEERS, notices));

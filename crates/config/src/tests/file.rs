@@ -77,15 +77,18 @@ fn flags_in_nested_sections_are_found() {
     assert_eq!(service.trusted_ca_file, Some("c".into()));
     assert_eq!(service.user, Some(Credentials { name: "u".into(), password: "p".into() }));
     let yaml = "\
-client-transport-security: {client-cert-auth: true, allowed-hostname: [a, b]}
-peer-transport-security:
+listen-client-urls: https://127.0.0.1:1
+listen-peer-urls: https://127.0.0.1:2
+client-transport-security:
   cert-file:
   auto-tls: true
-  allowed-cn: [c]
+  client-cert-auth: true
+  allowed-hostname: [a, b]
+peer-transport-security: {cert-file: c, key-file: k, trusted-ca-file: ca, allowed-cn: [c]}
 ";
     let (config, _) = file(yaml, &[]).expect("valid");
     assert!(config.client_tls.client_cert_auth && !config.peer_tls.client_cert_auth);
-    assert!(config.peer_tls.auto && config.peer_tls.pair.is_none());
+    assert!(config.client_tls.auto && config.client_tls.pair.is_none());
     let names = |names: &[&str]| names.iter().map(ToString::to_string).collect();
     assert_eq!(config.client_tls.allowed, CertificateFilter::Hostnames(names(&["a", "b"])));
     assert_eq!(config.peer_tls.allowed, CertificateFilter::CommonNames(names(&["c"])));
@@ -210,7 +213,8 @@ fn keys_are_matched_and_overridden_as_in_etcd() {
         assert_eq!(valid(content).name, "a", "{content}");
     }
     let content = "\
-Client-Transport-Security: {Client-Cert-Auth: true, allowed-cn: ['Acme, Inc.']}
+listen-client-urls: https://127.0.0.1:1
+Client-Transport-Security: {Auto-TLS: true, Client-Cert-Auth: true, allowed-cn: ['Acme, Inc.']}
 client-cert-auth: false
 ClientTLSInfo: {CRLFile: revoked}
 auth-token: ''

@@ -71,7 +71,7 @@ fn a_harmless_ignored_key_only_warns() {
         "  trusted-ca-file: ca\n  ca-file: ca\n  client_cert_auth: true",
         "  client-cert-auth: false\n  client-cert-auth: true",
         "  <<: {client-cert-auth: true}\n  client-cert-auth: false",
-        "x-tls: &tls {trusted-ca-file: ca}\npeer-transport-security: {<<: *tls, auto-tls: true}",
+        "x-tls: &tls {trusted-ca-file: ca}\npeer-transport-security: {<<: *tls, cert-file: c, key-file: k}",
         "certificates: {client-cert: &c c}\nname: *c",
         "enable-v2: true\ndebug: false\nlog-package-levels: etcdmain=DEBUG",
         "auth-token-ttl: 1\nauth-token-ttl: 2\ntls-max-version: TLS1.3\ntls-max-version: TLS1.3",

@@ -61,6 +61,8 @@ fn tls_flag_errors_match_etcd() {
 #[test]
 fn client_and_peer_tls_flags_are_separate() {
     let config = config(&[
+        "--listen-metrics-urls=https://127.0.0.1:1",
+        "--trusted-ca-file=ca",
         "--cert-file=c",
         "--key-file=k",
         "--client-crl-file=r",
@@ -78,16 +80,49 @@ fn client_and_peer_tls_flags_are_separate() {
     assert_eq!((clients.cipher_suites.len(), members.cipher_suites.len()), (2, 2));
 }
 
+const CLIENT_TLS: &str = "--listen-client-urls=https://127.0.0.1:1,http://127.0.0.1:2 \
+    --advertise-client-urls=https://a:1 --cert-file=c --key-file=k";
+const PEER_PAIR: &str = "--peer-cert-file=c --peer-key-file=k";
+const PEER_URLS: &str = "--listen-peer-urls=https://127.0.0.1:3,http://127.0.0.1:4";
+
 #[test]
-fn tls_flags_with_a_plaintext_url_cause_warnings() {
-    for (prefix, key, url) in [
-        ("--", "client-url", "http://localhost:2379"),
-        ("--peer-", "peer-url", "http://localhost:2380"),
-    ] {
-        let flags = ["cert-file=c", "key-file=k", "client-cert-auth"];
-        let flags = flags.map(|flag| format!("{prefix}{flag}"));
-        let (_, notices) = with(&flags.each_ref().map(String::as_str), &[]).expect("valid");
+fn tls_flags_cause_warnings_for_each_plaintext_url() {
+    let flags =
+        format!("{CLIENT_TLS} {PEER_PAIR} {PEER_URLS} --client-cert-auth --peer-client-cert-auth");
+    let (_, notices) = with(&flags.split(' ').collect::<Vec<_>>(), &[]).expect("valid");
+    for (key, url) in [("client-url", "http://127.0.0.1:2"), ("peer-url", "http://127.0.0.1:4")] {
         let about = |notice: &&Notice| notice.key == key && notice.value == url;
         assert_eq!(notices.iter().filter(about).count(), 2);
     }
+}
+
+#[test]
+fn a_restriction_that_would_not_apply_is_an_error() {
+    let client_filters = ["--client-crl-file=r", "--client-cert-allowed-hostname=a"];
+    let client_demands = ["--client-cert-auth", "--trusted-ca-file=ca"];
+    let peer_names = ["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=a"];
+    let of_listeners = [&peer_names[..], &["--peer-client-cert-auth"]].concat();
+    let of_peers =
+        [&of_listeners[..], &["--peer-trusted-ca-file=ca", "--peer-crl-file=r"]].concat();
+    for (base, restrictions, why) in [
+        ("--cert-file=c --key-file=k", [client_filters, client_demands].concat(), "no client URL"),
+        (CLIENT_TLS, client_filters.into(), "clients need no certificate"),
+        ("--name=a", of_peers.clone(), "no peer URL"),
+        (PEER_PAIR, of_listeners, "no peer URL"),
+        (&format!("{PEER_URLS} --peer-auto-tls"), of_peers, "--peer-auto-tls verifies no"),
+        (&format!("{PEER_URLS} {PEER_PAIR}"), peer_names.into(), "peers need no certificate"),
+    ] {
+        let base: Vec<&str> = base.split(' ').collect();
+        assert!(with(&base, &[]).is_ok(), "{base:?}");
+        for restriction in restrictions {
+            let text = invalid(&[&base[..], &[restriction]].concat());
+            assert!(text.contains("would restrict nobody") && text.contains(why), "{text}");
+        }
+    }
+}
+
+#[test]
+fn a_member_can_trust_peers_with_tls_before_it_listens_with_it() {
+    let flags = format!("{PEER_PAIR} --peer-trusted-ca-file=ca --peer-crl-file=r");
+    assert!(with(&flags.split(' ').collect::<Vec<_>>(), &[]).is_ok());
 }
