@@ -74,8 +74,9 @@ fn run() -> ExitCode {
         return Tool::parse().run();
     }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
-    match cored_config::read(arguments, environment, process::limits::default_cores_max()) {
-        Ok((config, notices)) => {
+    match cored_config::read(arguments, environment, process::limits::usable_cpus()) {
+        Ok((mut config, notices)) => {
+            process::limits::fit_to_memory(&mut config);
             process::init();
             start_housekeeping();
             if let Err(error) = logging::start(&config.log) {

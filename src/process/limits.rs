@@ -1,6 +1,7 @@
 //! Checks machine and process limits at startup: file descriptors and CPUs. Otherwise the executors
 //! would fail later with more obscure errors.
 
+use cored_config::Config;
 use cored_disk::logs;
 use cored_engine::memory::MemoryPlan;
 use cored_os::{Resource, kernel, raise};
@@ -29,9 +30,15 @@ pub fn usable_cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// The most cores that a member uses unless `--cores` is set: as many as its CPUs and its memory allow.
-pub fn default_cores_max() -> usize {
-    usable_cpus().min(MemoryPlan::cores_max(cored_os::memory_bytes()) as usize)
+/// Applies `--memory-limit`. Unless `--cores` is set, also lowers the cores to what the memory allows.
+pub fn fit_to_memory(config: &mut Config) {
+    if let Some(bytes) = config.memory_limit_bytes {
+        cored_os::state_memory_limit(bytes);
+    }
+    if config.scales_cores {
+        let cores_max = MemoryPlan::cores_max(cored_os::memory_bytes());
+        config.cores = config.cores.min(u16::try_from(cores_max).unwrap_or(u16::MAX));
+    }
 }
 
 /// Assigns one of `cpus` to each core. Cores are only pinned if there is one for each CPU, and a

@@ -203,6 +203,17 @@ fn the_default_number_of_cores_respects_a_cpu_quota() {
 }
 
 #[test]
+fn a_stated_memory_limit_decides_the_plan() {
+    if common::skips_other_server() {
+        return;
+    }
+    let server = Server::start_with(|command| _ = command.arg("--memory-limit=268435456"));
+    let log = server.process.output.text();
+    assert!(log.contains(r#""limit-mib":256"#), "{log}");
+    assert_fails(ServerSetup::new().command().arg("--memory-limit=256"), &["--memory-limit"]);
+}
+
+#[test]
 fn an_unknown_flag_gets_the_usual_error() {
     let place = ServerSetup::new();
     let text = assert_fails(

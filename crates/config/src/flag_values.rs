@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::flag::CLIENT_ALLOWED_CN;
-use super::table::FLAGS;
+use super::table;
 use super::value;
 
 /// Terminates each item of a list stored as one string, since items may contain commas.
@@ -33,7 +33,7 @@ pub(super) struct Values(BTreeMap<&'static str, FlagValue>);
 impl Values {
     pub(super) fn defaults() -> Values {
         let mut values = Values(BTreeMap::new());
-        for flag in FLAGS.iter().chain([&CLIENT_ALLOWED_CN]) {
+        for flag in table::flags().chain([&CLIENT_ALLOWED_CN]) {
             values.set(flag.name, flag.default.to_owned(), Provenance::Default);
         }
         values

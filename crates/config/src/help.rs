@@ -1,6 +1,6 @@
 //! The `--help` and usage texts.
 
-use super::table::{FLAGS, Flag, Support};
+use super::table::{self, Flag, Support};
 
 /// Maximum line width for a list of flag names.
 const LINE_WIDTH_MAX: usize = 96;
@@ -34,7 +34,7 @@ Flags may be written with one dash or two, and are also read from the environmen
 pub fn help() -> String {
     let mut text = USAGE.to_owned();
     let mut section = "";
-    for flag in FLAGS.iter().filter(|flag| !flag.section.is_empty()) {
+    for flag in table::flags().filter(|flag| !flag.section.is_empty()) {
         if flag.section != section {
             section = flag.section;
             text.push_str(&format!("\n{section}:\n"));
@@ -51,7 +51,7 @@ pub fn help() -> String {
 fn names_without_effect() -> String {
     let mut text = String::new();
     let mut line = String::from(" ");
-    for Flag { name, .. } in FLAGS.iter().filter(|flag| flag.support == Support::NoEffect) {
+    for Flag { name, .. } in table::flags().filter(|flag| flag.support == Support::NoEffect) {
         if line.len() + name.len() > LINE_WIDTH_MAX {
             text.push_str(&line);
             text.push('\n');

@@ -1,4 +1,4 @@
-//! Member configuration. One [table](table::FLAGS) defines all flags, with etcd's names and
+//! Member configuration. One [table](table::flags) defines all flags, with etcd's names and
 //! defaults.
 //!
 //! **Invariant.** A [`Config`] has passed all validation, so its users do not check it again.
@@ -18,6 +18,7 @@ pub mod go;
 mod help;
 mod ignored;
 mod log;
+mod no_effect;
 mod read;
 pub mod table;
 pub mod tls;
@@ -132,6 +133,10 @@ pub struct Config {
     pub log: LogConfig,
     /// At most the number of CPUs available to this process.
     pub cores: u16,
+    /// Whether `--cores` is unset, so that the memory may lower `cores`.
+    pub scales_cores: bool,
+    /// `--memory-limit`.
+    pub memory_limit_bytes: Option<u64>,
     /// `--min-shards`. At least 1, and may exceed the cores and the lanes.
     pub shards_min: u16,
     /// `None` if `--lanes` is 0, which selects the data directory's count or the default.
@@ -211,6 +216,11 @@ pub enum Error {
     NotAFlag(String),
     #[error("invalid value {value:?} for {variable}: {reason}")]
     Variable { variable: String, value: String, reason: String },
+    #[error(
+        "--{flag} has a control character: {value:?}. If it comes from a file with CRLF line endings, \
+         convert that file"
+    )]
+    ControlCharacter { flag: &'static str, value: String },
     /// The member would otherwise advertise the default URL, on which it may not be listening.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseUnset,

@@ -10,7 +10,7 @@ use clap::{Arg, ArgAction, Command};
 use super::flag_values::{Provenance, Values};
 use super::help::{USAGE, help};
 use super::ignored::{self, Cause, IgnoredSetting};
-use super::table::{self, FLAGS, Flag, Form, Support};
+use super::table::{self, Flag, Form, Support};
 use super::{Config, Error, Level, Notice, file, validate, value, version_text};
 
 /// Variables that are not flags. etcd's images set the first; the DNS resolver reads the second.
@@ -86,7 +86,7 @@ pub fn read(
 
 /// Adds a note for each no-effect flag that differs from its default.
 fn note_without_effect(values: &Values, notices: &mut Vec<Notice>) {
-    for flag in FLAGS.iter().filter(|flag| flag.support == Support::NoEffect) {
+    for flag in table::flags().filter(|flag| flag.support == Support::NoEffect) {
         let text = values.text(flag.name);
         if text.is_empty() || value::is_same(flag.form, text, flag.default) {
             continue;
@@ -94,7 +94,7 @@ fn note_without_effect(values: &Values, notices: &mut Vec<Notice>) {
         notices.push(Notice {
             // Most of these flags tune something that cored lacks, which is harmless. The tracing
             // flags get a warning, because their user expects traces.
-            level: if flag.help == table::NO_TRACES { Level::Warn } else { Level::Info },
+            level: if flag.help == super::no_effect::NO_TRACES { Level::Warn } else { Level::Info },
             text: "flag has no effect in cored",
             key: "flag",
             value: format!("--{}: {}", flag.name, flag.help),
@@ -107,7 +107,8 @@ fn overridden_by_file(
     values: &Values,
     environment: BTreeMap<String, String>,
 ) -> Vec<IgnoredSetting> {
-    let flags = FLAGS.iter().filter(|flag| flag.name != "config-file" && values.is_set(flag.name));
+    let flags =
+        table::flags().filter(|flag| flag.name != "config-file" && values.is_set(flag.name));
     let flags = flags.map(|flag| (format!("--{}", flag.name), values.text(flag.name).to_owned()));
     let variables = environment.into_iter().filter(|(name, value)| {
         let is_ours = name.starts_with("ETCD_") || name.starts_with("CORED_");
@@ -148,7 +149,7 @@ fn command_line(
     if matches.get_flag("help") {
         return Err(EarlyExit::Print(help()));
     }
-    for flag in FLAGS {
+    for flag in table::flags() {
         let Some(texts) = matches.get_many::<String>(flag.name) else { continue };
         let text = texts.map(String::as_str).collect::<Vec<_>>().join(",");
         if let Err(reason) = value::check(flag.form, &text) {
@@ -173,7 +174,7 @@ fn command_line(
 /// formats differ from its own.
 fn command() -> Command {
     let text = || ValueParser::string();
-    let flags = FLAGS.iter().map(|flag| {
+    let flags = table::flags().map(|flag| {
         let arg = Arg::new(flag.name).long(flag.name).value_parser(text());
         let arg = arg.action(ArgAction::Set).allow_hyphen_values(true);
         match flag.form {

@@ -10,6 +10,7 @@ use cored_proto::sizes;
 
 use super::discovery;
 use super::features::{COMPACT_HASH_CHECK, Features, INITIAL_CORRUPT_CHECK};
+use super::flag::{CLIENT_ALLOWED_CN, Form, SECRETS};
 use super::flag_values::Values;
 use super::tls::{self, Tls};
 use super::url::{self, Url};
@@ -32,6 +33,9 @@ const CHECKPOINT_WAL_BYTES_MIN: u64 = 32 << 10;
 /// Bounds of `--disk-iops`. Any lower, and a vote could wait for its write until the election is over.
 const DISK_IOPS_MIN: u64 = 100;
 const DISK_IOPS_MAX: u64 = 10_000_000;
+
+/// Minimum `--memory-limit`. A lower number is probably meant as mebibytes.
+const MEMORY_LIMIT_BYTES_MIN: u64 = 64 << 20;
 
 /// Maximum `--cores`. A member accepts this many connections from each peer, one per core.
 const CORES_MAX: u64 = 1024;
@@ -62,6 +66,7 @@ pub(super) fn config(
     cpus: usize,
     notices: &mut Vec<Notice>,
 ) -> Result<Config, Error> {
+    reject_control_characters(values)?;
     let name = values.text("name").to_owned();
     let data_dir = PathBuf::from(text_or_default(values, "data-dir").replace("${name}", &name));
     let wal_dir = match values.text("wal-dir") {
@@ -195,6 +200,8 @@ pub(super) fn config(
         metrics_extensive: values.text("metrics") == "extensive",
         log,
         cores: u16::try_from(cores).expect("at most CORES_MAX"),
+        scales_cores: values.count("cores") == 0,
+        memory_limit_bytes: memory_limit_bytes(values)?,
         shards_min: within(values, "min-shards", 1, CORES_MAX)? as u16,
         lanes: u16::try_from(lanes).ok().filter(|lanes| *lanes > 0),
         checkpoint_wal_bytes,
@@ -207,6 +214,26 @@ pub(super) fn config(
             _ => Io::Auto,
         },
     })
+}
+
+/// A carriage return from a file with CRLF line endings would name another, empty data directory, and
+/// a line break in a name could pose as a line of a tool's output.
+fn reject_control_characters(values: &Values) -> Result<(), Error> {
+    for flag in table::flags().chain([&CLIENT_ALLOWED_CN]) {
+        // JSON may span lines, and a password may be anything.
+        if flag.name == "log-rotation-config-json" || SECRETS.contains(&flag.name) {
+            continue;
+        }
+        let items = match flag.form {
+            Form::Text => vec![values.text(flag.name).to_owned()],
+            Form::List => values.list(flag.name),
+            _ => continue,
+        };
+        if let Some(value) = items.into_iter().find(|item| item.contains(char::is_control)) {
+            return Err(Error::ControlCharacter { flag: flag.name, value });
+        }
+    }
+    Ok(())
 }
 
 /// Returns the quota if one is set, and adds the note that etcd logs about it at startup.
@@ -253,6 +280,13 @@ fn disk_iops(values: &Values) -> Result<Option<u64>, Error> {
         return Ok(None);
     }
     within(values, "disk-iops", DISK_IOPS_MIN, DISK_IOPS_MAX).map(Some)
+}
+
+fn memory_limit_bytes(values: &Values) -> Result<Option<u64>, Error> {
+    if values.count("memory-limit") == 0 {
+        return Ok(None);
+    }
+    within(values, "memory-limit", MEMORY_LIMIT_BYTES_MIN, u64::MAX >> 1).map(Some)
 }
 
 /// Returns `None` if the flag is not set.

@@ -2,6 +2,7 @@
 //! it. The page cache counts as free, because the kernel reclaims it first.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use rustix::system::sysinfo;
 
@@ -11,6 +12,9 @@ use crate::cgroups::{self, Read, read};
 /// it lowers the limit. A small member on a crowded machine is thus short of memory only when
 /// little is free in absolute terms.
 const FOREIGN_BYTES_MAX: u64 = 256 << 20;
+
+/// See [`state_memory_limit`].
+static STATED_LIMIT_BYTES: AtomicU64 = AtomicU64::new(u64::MAX);
 
 /// One measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +32,9 @@ pub struct MemoryUse {
 struct Version {
     /// The lowest counts. At `memory.high` the kernel does not kill a process, but stalls it.
     limits: &'static [&'static str],
+    /// The key in `memory.stat` of the lowest limit among the cgroup's ancestors. A container does not
+    /// see their directories.
+    inherited_limit: Option<&'static str>,
     usage: &'static str,
     /// The keys in `memory.stat` of what the kernel can reclaim, and of the files on a tmpfs.
     reclaimable: &'static [&'static str],
@@ -36,6 +43,7 @@ struct Version {
 
 const V1: Version = Version {
     limits: &["memory.limit_in_bytes"],
+    inherited_limit: Some("hierarchical_memory_limit"),
     usage: "memory.usage_in_bytes",
     reclaimable: &["total_active_file", "total_inactive_file"],
     tmpfs: "total_shmem",
@@ -43,6 +51,7 @@ const V1: Version = Version {
 
 const V2: Version = Version {
     limits: &["memory.max", "memory.high"],
+    inherited_limit: None,
     usage: "memory.current",
     reclaimable: &["active_file", "inactive_file", "slab_reclaimable"],
     tmpfs: "shmem",
@@ -60,7 +69,8 @@ impl MemoryMeter {
     /// The meter of this process.
     pub fn open() -> MemoryMeter {
         let machine = sysinfo();
-        MemoryMeter::new(machine.totalram * u64::from(machine.mem_unit), &read)
+        let machine_bytes = machine.totalram * u64::from(machine.mem_unit);
+        MemoryMeter::new(machine_bytes.min(STATED_LIMIT_BYTES.load(Relaxed)), &read)
     }
 
     /// Takes about 50 µs, and as much again for each cgroup with a limit.
@@ -83,7 +93,15 @@ impl MemoryMeter {
     fn group_limit_bytes(&self, path: &Path, version: &Version, read: Read<'_>) -> Option<u64> {
         // "max" does not parse.
         let limit_bytes = |name: &&str| read(&path.join(name))?.trim().parse::<u64>().ok();
-        version.limits.iter().filter_map(limit_bytes).min().filter(|it| *it < self.machine_bytes)
+        let mut inherited_bytes = None;
+        // The other groups' ancestors are visible, and their use is needed along with their limit.
+        if let Some(key) = version.inherited_limit
+            && self.groups.last().is_some_and(|(outermost, _)| outermost == path)
+        {
+            inherited_bytes = field(&read(&path.join("memory.stat")).unwrap_or_default(), key);
+        }
+        let lowest = version.limits.iter().filter_map(limit_bytes).chain(inherited_bytes).min();
+        lowest.filter(|it| *it < self.machine_bytes)
     }
 
     fn lowest_limit_bytes(&self, read: Read<'_>) -> u64 {
@@ -122,6 +140,11 @@ impl MemoryMeter {
         let used_bytes = limit_bytes.saturating_sub(free_bytes);
         MemoryUse { configured_bytes: lowest_bytes, limit_bytes, used_bytes }
     }
+}
+
+/// From now on, this process measures as if the machine had at most `bytes`.
+pub fn state_memory_limit(bytes: u64) {
+    STATED_LIMIT_BYTES.store(bytes, Relaxed);
 }
 
 /// The machine's memory, or the lowest limit of the process's cgroups (v1 or v2) if that is less.
@@ -184,6 +207,19 @@ mod tests {
         let cgroups = "12:cpu:/\n4:hugetlb,memory:/docker/x\n0::/\n";
         assert_eq!(measure(cgroups, 4096, &files), (128, 50));
         assert_eq!(measure(cgroups, 4096, &files[..1]), (128, 40), "without statistics");
+    }
+
+    #[test]
+    fn a_container_has_the_limit_of_an_ancestor_that_it_cannot_see() {
+        let files = [
+            ("/sys/fs/cgroup/memory/memory.limit_in_bytes", format!("{}\n", i64::MAX)),
+            ("/sys/fs/cgroup/memory/memory.usage_in_bytes", mib(100)),
+            (
+                "/sys/fs/cgroup/memory/memory.stat",
+                format!("hierarchical_memory_limit {}", mib(256)),
+            ),
+        ];
+        assert_eq!(measure("4:memory:/pod/container\n", 4096, &files), (256, 100));
     }
 
     #[test]

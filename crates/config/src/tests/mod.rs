@@ -99,8 +99,17 @@ fn every_go_flag_syntax_is_accepted() {
 }
 
 #[test]
-fn a_withdrawn_flag_names_its_replacement() {
-    assert!(usage(&["--follow-reads=local"]).contains("use `coredctl archive` instead"));
+fn a_control_character_in_a_path_or_a_name_is_an_error() {
+    for flag in ["data-dir", "wal-dir", "name", "initial-cluster-token", "log-outputs", "audit-log"]
+    {
+        for value in ["a\r", "a\nb", "\u{1b}[2J", "a\u{9b}"] {
+            let text = invalid(&[&format!("--{flag}={value}")]);
+            assert!(text.starts_with(&format!("--{flag} has a control character")), "{text}");
+            assert!(!text.contains(char::is_control), "{text:?}");
+        }
+    }
+    assert!(with(&[], &[("ETCD_DATA_DIR", "data\r")]).is_err());
+    assert_eq!(config(&["--name=é 名"]).name, "é 名");
 }
 
 #[test]
@@ -353,7 +362,7 @@ fn rotation_needs_one_file_and_valid_json() {
 fn help_and_version_print_without_starting() {
     for arguments in [["--help"], ["-h"], ["-help"]] {
         let Err(EarlyExit::Print(text)) = with(&arguments, &[]) else { panic!("{arguments:?}") };
-        for flag in table::FLAGS {
+        for flag in table::flags() {
             let name = format!("--{}", flag.name);
             assert!(text.split_whitespace().any(|word| word == name), "{name}");
         }
@@ -365,11 +374,11 @@ fn help_and_version_print_without_starting() {
 
 #[test]
 fn flags_have_unique_names_and_valid_defaults() {
-    let mut names: Vec<_> = table::FLAGS.iter().map(|flag| flag.name).collect();
+    let mut names: Vec<_> = table::flags().map(|flag| flag.name).collect();
     names.sort_unstable();
     names.dedup();
-    assert_eq!(names.len(), table::FLAGS.len(), "duplicate flag name");
-    for flag in table::FLAGS {
+    assert_eq!(names.len(), table::flags().count(), "duplicate flag name");
+    for flag in table::flags() {
         assert_eq!(value::check(flag.form, flag.default), Ok(()), "default of {}", flag.name);
     }
 }
