@@ -176,6 +176,21 @@ pub const SURVIVORS: &[(&str, &str)] = &[
          several times under load. `a_follower_accepts_no_more_than_it_can_start_with` tests it.",
     ),
     (
+        "a delta is written before the cluster version allows it",
+        "Only the cluster version 0.7 forbids deltas, and the simulated members are of later \
+         releases. `unchanged_blocks_are_referenced_instead_of_copied` tests it.",
+    ),
+    (
+        "a manifest has a term before the cluster version allows it",
+        "Only members of 0.7 cannot read the term, and they cannot connect to this release. The rule \
+         matters if a leader of 0.8 downgrades the cluster while a member runs this release.",
+    ),
+    (
+        "the deltas stay after a downgrade",
+        "Only a downgrade to 0.7 ends the deltas, and the simulated operator returns to a later \
+         release. `a_defragmentation_a_corrupt_file_and_an_older_format_end_the_deltas` tests it.",
+    ),
+    (
         "a canceled downgrade counts as complete",
         "The simulated operator never cancels a downgrade. \
          `a_canceled_downgrade_still_converts_the_members_data` tests it.",
