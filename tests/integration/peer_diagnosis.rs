@@ -40,7 +40,6 @@ fn tls_flags(pair: &Pair, trusted: &Path) -> Vec<String> {
         format!("--peer-cert-file={}", pair.cert_file.display()),
         format!("--peer-key-file={}", pair.key_file.display()),
         format!("--peer-trusted-ca-file={}", trusted.display()),
-        "--peer-client-cert-auth".to_owned(),
     ]
 }
 
