@@ -42,7 +42,7 @@ build etcdctl go.etcd.io/etcd/etcdctl/v3 "$VERSION" go.etcd.io/etcd/etcdctl/v3
 build etcdutl go.etcd.io/etcd/etcdutl/v3 "$VERSION" go.etcd.io/etcd/etcdutl/v3
 build benchmark go.etcd.io/etcd/v3 "$VERSION" go.etcd.io/etcd/v3/tools/benchmark
 
-"$OUT/etcd" --version | head -n 1
-"$OUT/etcdctl" version | head -n 1
-"$OUT/etcdutl" version | head -n 1
+"$OUT/etcd" --version | sed -n 1p
+"$OUT/etcdctl" version | sed -n 1p
+"$OUT/etcdutl" version | sed -n 1p
 "$OUT/benchmark" --help > /dev/null && echo "benchmark $VERSION"
