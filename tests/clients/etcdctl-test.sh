@@ -99,7 +99,7 @@ expect 'elect listen' "${AT}elect/[0-9a-f]+${NL}me.*" timeout 3 "$CTL" elect --l
 
 expect 'member list' '[0-9a-f]+, started, [^,]+, http[^,]+, http[^,]+, false' ctl member list
 expect 'endpoint health' ".*is healthy: successfully committed proposal.*" ctl endpoint health
-expect 'endpoint status' '.*3\.7\.3.*' ctl endpoint status -w table
+expect 'endpoint status' '.*3\.7\.5.*' ctl endpoint status -w table
 expect 'endpoint hashkv' ".*, [0-9]+, [0-9]+" ctl endpoint hashkv
 # Depending on the build of etcdctl, protobuf's text form has one or two spaces.
 expect 'alarm list' '' ctl alarm list
