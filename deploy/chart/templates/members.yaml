@@ -33,7 +33,8 @@ spec:
   {{- if include "cored.holdsUpdate" . }}
   updateStrategy: { type: OnDelete, rollingUpdate: null }
   {{- else }}
-  updateStrategy: { type: RollingUpdate, rollingUpdate: { partition: 0 } }
+  # These are the defaults. Helm removes only the fields that it has set, and OnDelete allows none.
+  updateStrategy: { type: RollingUpdate, rollingUpdate: { partition: 0, maxUnavailable: 1 } }
   {{- end }}
   selector:
     matchLabels: {{- include "cored.labels" . | nindent 6 }}
