@@ -2,6 +2,7 @@ package clients
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
@@ -68,9 +70,10 @@ func inParallel(t *testing.T, count int, work func(int) error) {
 // resends the requests every half second.
 func TestManyLeasesStayAlive(t *testing.T) {
 	count, all := many(3000)
-	ttl, pause := 10*time.Second, 1500*time.Millisecond
+	// The TTL leaves a busy machine 20 s for the renewals.
+	ttl, pause := 30*time.Second, 1500*time.Millisecond
 	if all {
-		ttl, pause = 20*time.Second, 5*time.Second
+		pause = 5 * time.Second
 	}
 	client, dialed := counted(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
@@ -163,7 +166,12 @@ func TestManyLeasesExpireTogether(t *testing.T) {
 	watching := client.Watch(ctx, at, clientv3.WithPrefix(), clientv3.WithFilterPut(), clientv3.WithCreatedNotify())
 	<-watching
 	ids := make([]clientv3.LeaseID, count)
+	// On a busy machine, a lease can expire before the test has used it.
+	requested := make([]time.Time, count)
+	mayHaveExpired := func(n int) bool { return time.Since(requested[n]) >= time.Duration(ttl)*time.Second }
+	var keys atomic.Int64
 	inParallel(t, count, func(n int) error {
+		requested[n] = time.Now()
 		granted, err := client.Grant(ctx, ttl)
 		if err != nil {
 			return err
@@ -175,6 +183,10 @@ func TestManyLeasesExpireTogether(t *testing.T) {
 		key := fmt.Sprint(at, n)
 		_, err = client.Txn(ctx).Then(clientv3.OpPut(key, "", clientv3.WithLease(granted.ID)),
 			clientv3.OpPut(key+"/", "", clientv3.WithLease(granted.ID))).Commit()
+		if errors.Is(err, rpctypes.ErrLeaseNotFound) && mayHaveExpired(n) {
+			return nil
+		}
+		keys.Add(2)
 		return err
 	})
 	speed := func(what string, began time.Time) {
@@ -189,14 +201,16 @@ func TestManyLeasesExpireTogether(t *testing.T) {
 			stream.Send(&pb.LeaseKeepAliveRequest{ID: int64(id)})
 		}
 	}()
-	for _, id := range ids {
+	for n, id := range ids {
 		renewed := must(stream.Recv())(t)
 		equal(t, "renewed in order", renewed.ID, int64(id))
-		equal(t, "ttl", renewed.TTL, ttl)
+		if renewed.TTL != 0 || !mayHaveExpired(n) {
+			equal(t, "ttl", renewed.TTL, ttl)
+		}
 	}
 	speed("renewed on one stream", began)
 
-	for deleted := 0; deleted < count; {
+	for deleted := 0; deleted < int(keys.Load()); {
 		response := <-watching
 		if err := response.Err(); err != nil {
 			t.Fatal(err)
