@@ -285,7 +285,7 @@ async fn fail_if_standby(queue: Rc<RequestQueue>, events: Sender<Event>) {
 
 /// Publishes this member's name and client URLs to all members, as soon as there is a leader.
 async fn publish(queue: Rc<RequestQueue>, members: Arc<Members>) {
-    let own = members.own().expect("a member is in its own membership").clone();
+    let Some(own) = members.own().cloned() else { return };
     let member = pb::Member { peer_ur_ls: Vec::new(), is_learner: false, ..own };
     while let Err(error) = queue.call(Permit::MEMBER, Request::Publish(member.clone())).await {
         if error == Error::Stopped {

@@ -52,12 +52,15 @@ pub(crate) fn supervise(mut member: Running) -> Result<(), Failure> {
     let mut restarts = false;
     while running > 0 {
         let is_starting = serving < expected && !shared.shutdown.is_requested();
+        // Its log already had the removal, or it was removed while it was down and whoever has
+        // started it wants it back.
+        let was_removed_before = shared.members.own().is_none() && !shared.shutdown.is_requested()
+            || is_starting && shared.config.has_auto_membership;
         match deadline.next(received) {
             Ok(Event::Rejected(by)) => {
                 return Err(Failure::Replaced { by, path: shared.config.member_dir() });
             }
-            // It was removed while it was down, and whoever has started it wants it back.
-            Ok(Event::Removed) if is_starting && shared.config.has_auto_membership => {
+            Ok(Event::Removed) if was_removed_before => {
                 return Err(cored_disk::Error::Removed { path: shared.config.member_dir() }.into());
             }
             Ok(Event::Failed(failure) | Event::Compared(Err(failure))) => return Err(failure),

@@ -163,7 +163,13 @@ impl StoredState {
         if huge_pages {
             huge_pages::manage();
         }
-        let members = Arc::new(data_dir.members(config, &logs.recovery.start)?);
+        let members = Arc::new(data_dir.latest_members(config, &logs.recovery.start));
+        if members.own().is_none() {
+            // They may not know of the removal, and need this member to tell them (R14).
+            tracing::warn!(
+                "this member has been removed. It exits once half of the voters confirm that"
+            );
+        }
         Ok(StoredState { data_dir, checkpoints, logs, members, took: began.elapsed() })
     }
 }

@@ -141,10 +141,17 @@ impl DataDirectory {
         self.identity.configuration.members.is_empty()
     }
 
-    /// Returns the current membership: the recovered one if it is newer than the identity file's.
-    /// This member's name and client URLs come from its flags. Fails with [`Error::Removed`] if
-    /// it is no longer a member.
+    /// Like [`DataDirectory::latest_members`], but fails with [`Error::Removed`] if this member is
+    /// not among them.
     pub fn members(&self, config: &Config, start: &InitialState) -> Result<Members, Error> {
+        let members = self.latest_members(config, start);
+        members.own().ok_or_else(|| Error::Removed { path: self.path.clone() })?;
+        Ok(members)
+    }
+
+    /// Returns the current membership: the recovered one if it is newer than the identity file's.
+    /// This member's name and client URLs come from its flags.
+    pub fn latest_members(&self, config: &Config, start: &InitialState) -> Members {
         let strings = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
         let Identity { cluster: cluster_id, member: own_id, directory_id, .. } = self.identity;
         let mut configuration = self.identity.configuration.clone();
@@ -159,7 +166,9 @@ impl DataDirectory {
         }
         let mut configuration = start.control.known_members(&configuration);
         let own = configuration.members.iter_mut().find(|member| member.id == own_id);
-        let own = own.ok_or_else(|| Error::Removed { path: self.path.clone() })?;
+        let Some(own) = own else {
+            return Members { cluster_id, own_id, directory_id, configuration };
+        };
         let advertised = strings(&config.advertise_peer_urls);
         if own.peer_ur_ls.iter().any(|url| !advertised.contains(url)) {
             let id = format!("{own_id:x}");
@@ -174,7 +183,7 @@ impl DataDirectory {
         }
         own.name.clone_from(&config.name);
         own.client_ur_ls = strings(&config.advertise_client_urls);
-        Ok(Members { cluster_id, own_id, directory_id, configuration })
+        Members { cluster_id, own_id, directory_id, configuration }
     }
 
     /// Returns whether this member is joining an existing cluster and has no data yet.

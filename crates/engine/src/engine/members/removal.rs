@@ -9,7 +9,8 @@
 //! b and c      believe that they are two of four voters, and can never elect a leader
 //! ```
 //!
-//! Instead, `d` keeps running, and sends `b` and `c` the new membership.
+//! Instead, `d` keeps running, and sends `b` and `c` the new membership. That also holds after a
+//! restart: a removal in its own log does not show that the others have logged it.
 //!
 //! A member that was down during its removal may know only peers that are gone too. If the leader
 //! invites an applicant at that member's URLs (R18) and finds the former member there, it tells it
