@@ -55,7 +55,7 @@ pub enum Failure {
     NoSource,
     /// The `InitialCorruptCheck` feature gate found that this member's data differs from its
     /// peers', as in etcd.
-    #[error("{member:x} found data inconsistency with peers.{advice}", advice = REPLACE_ADVICE)]
+    #[error("{member:x} found data inconsistency with peers.{advice}", advice = KEEP_ADVICE)]
     Inconsistent { member: u64 },
     /// `--force-new-cluster` was given while another member is still running.
     #[error(
@@ -75,8 +75,8 @@ pub enum Failure {
         /// The data directory.
         path: PathBuf,
     },
-    /// The leader relies on data that this member does not have.
-    #[error("{0}. {advice}", advice = contradiction_advice(.0))]
+    /// This member's log and the leader's cannot both be right.
+    #[error("{0}.{advice}", advice = contradiction_advice(.0))]
     Contradiction(#[from] Contradiction),
     /// Corruption on a cluster member, which can be fixed by replacing the member.
     #[error("{0}.{advice}", advice = REPLACE_ADVICE)]
@@ -85,18 +85,28 @@ pub enum Failure {
     Token(#[from] jwt::Error),
 }
 
-/// Advice for a member whose data is replicated elsewhere.
-const REPLACE_ADVICE: &str = " If other members are running, replace this one: `etcdctl member \
-     remove`, `etcdctl member add`, then start it with an empty data directory and \
+/// Advice for a member whose data is known to be incomplete. A quorum of the others has every
+/// acknowledged write, and the removal fails without one.
+const REPLACE_ADVICE: &str = " If the other members have a quorum, replace this one: `etcdctl member \
+     remove`, `etcdctl member add`, then move its data directory aside and start it with \
      --initial-cluster-state existing";
+
+/// Advice for a member whose data differs from the others', when that does not show who is right.
+const KEEP_ADVICE: &str = " Keep this data directory: it may have acknowledged writes that the other \
+     members have lost. To compare them, see \"Members disagree\" in docs/operations/corruption.md";
 
 fn contradiction_advice(contradiction: &Contradiction) -> String {
     match contradiction {
-        // The faulty record is replicated, so a replacement member would fail in the same way.
-        Contradiction::Epoch { .. } | Contradiction::Parts { .. } => {
-            "Keep a copy of all data directories, and restore the cluster from a backup".to_owned()
+        Contradiction::Lost { .. } => {
+            format!(" Was its data directory replaced by an older copy?{REPLACE_ADVICE}")
         }
-        _ => format!("Was its data directory replaced by an older copy?{REPLACE_ADVICE}"),
+        Contradiction::Differs { .. }
+        | Contradiction::Missing { .. }
+        | Contradiction::Epoch { .. } => KEEP_ADVICE.to_owned(),
+        // The faulty record is replicated, so a replacement member would fail in the same way.
+        Contradiction::Parts { .. } => {
+            " Keep a copy of all data directories, and restore the cluster from a backup".to_owned()
+        }
     }
 }
 

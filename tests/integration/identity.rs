@@ -74,6 +74,67 @@ fn an_older_copy_of_a_data_directory_is_rejected() {
     put(&cluster, leader, "the others go on");
 }
 
+/// They may have crashed before they logged the removal, and would then need it for their quorum.
+#[test]
+fn a_removed_member_that_restarts_waits_for_the_others() {
+    let mut cluster = Cluster::start();
+    let leader = cluster.leader(&[0, 1, 2]);
+    let (staying, removed) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.wait_equal();
+    let remove = json!({ "ID": cluster.id(removed).to_string() });
+    wait_until("it is removed", || {
+        cluster.call(leader, "/v3/cluster/member/remove", &remove).0 == 200
+    });
+    assert!(cluster.members[removed].process.end().0.success());
+    for at in [leader, staying] {
+        cluster.members[at].process.kill();
+    }
+    cluster.restart(removed);
+    assert!(cluster.members[removed].process.output.wait_for("starting a cored member", 0));
+    cluster.restart(leader);
+    cluster.restart(staying);
+    let (_, log) = cluster.members[removed].process.end();
+    assert!(log.contains("permanently removed from the cluster"), "{log}");
+    cluster.wait_ready(leader);
+}
+
+/// Two members lose a write without a trace, and elect a leader while the third is down.
+#[test]
+fn the_only_member_with_a_write_is_not_told_to_discard_it() {
+    let mut cluster = Cluster::start();
+    let older = |cluster: &Cluster, at: usize| cluster.members[at].place.data().with_extension("0");
+    let term = |cluster: &Cluster| cluster.status(0)["raftTerm"].clone();
+    // The write must be in the term of the copies. Raft cannot tell entries apart if a term is reused.
+    wait_until("no election has intervened", || {
+        let before = term(&cluster);
+        cluster.wait_equal();
+        for at in 1..3 {
+            let _ = std::fs::remove_dir_all(older(&cluster, at));
+            cluster.members[at].process.signal(libc::SIGSTOP);
+            copy(&cluster.members[at].place.data(), &older(&cluster, at));
+            cluster.members[at].process.signal(libc::SIGCONT);
+        }
+        put(&cluster, 0, "acknowledged");
+        cluster.wait_equal();
+        term(&cluster) == before
+    });
+    for at in 1..3 {
+        cluster.members[at].process.kill();
+    }
+    stop(&mut cluster, 0);
+    for at in 1..3 {
+        remove_data(&cluster, at);
+        std::fs::rename(older(&cluster, at), cluster.members[at].place.data()).expect("renamed");
+        cluster.restart(at);
+    }
+    cluster.wait_ready(1);
+    put(&cluster, 1, "instead");
+    cluster.restart(0);
+    let (status, log) = cluster.members[0].process.end();
+    assert_eq!(status.code(), LOST, "{log}");
+    assert!(log.contains("Keep this data directory") && !log.contains("member remove"), "{log}");
+}
+
 /// One member has missed a write, and another one has lost its disk. These two are a majority, and
 /// start first.
 #[test]

@@ -82,7 +82,7 @@ kinds! {
     }
     CorruptAlarm "corrupt_alarm" WritesFail {
         set: "the CORRUPT alarm rejects writes", cleared: "the CORRUPT alarm is gone",
-        next: "Replace the member whose data differs, then run `coredctl alarm disarm`.",
+        next: "Find out which member has the right data, replace the others, then run `coredctl alarm disarm`.",
         page: "corruption.md"
     }
     NoSpace "no_space" WritesFail {
