@@ -93,6 +93,9 @@ impl World {
         if let Some(following) = &mut self.following {
             following.finish(history.states(), &history.takeover)?;
         }
+        if self.plan.crashes {
+            self.erase_part_of_a_log()?;
+        }
         if self.settings.has_roster {
             self.wipe_majority()?;
         }

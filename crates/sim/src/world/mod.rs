@@ -42,6 +42,7 @@ mod connections;
 mod distance;
 mod durability;
 mod elections;
+mod erasure;
 mod failures;
 mod faults;
 mod finish;
