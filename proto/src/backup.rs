@@ -13,6 +13,11 @@ pub const WITHOUT_QUORUM: &str = "no leader confirms that this caller may take a
 pub const MAY_BE_STALE: &str = "no leader confirms that this member has all acknowledged writes. If \
     the other members do not return, `coredctl snapshot save --allow-stale FILE` saves what it has";
 
+/// The error of a standby that cannot leave the backup to its source.
+pub const ONLY_A_COPY: &str = "this standby has lost its source, and may lack writes that the source \
+    has acknowledged. If the source does not return, `coredctl snapshot save --allow-stale FILE` saves \
+    what the standby has";
+
 /// The format of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {

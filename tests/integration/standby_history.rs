@@ -32,7 +32,13 @@ fn wait_for_revision(port: u16, revision: i64) {
 fn restored_copy(port: u16) -> Server {
     let place = ServerSetup::new();
     let backup = place.directory.path().join("backup");
-    wait_until("it is saved", || crate::staging::save(port, &backup).is_ok());
+    let mut save = ctl::command(&[port], &["snapshot", "save"]);
+    save.arg(&backup);
+    wait_until("it names the flag", || {
+        ctl::output(&mut save).is_err_and(|error| error.contains("--allow-stale"))
+    });
+    save.arg("--allow-stale");
+    wait_until("it is saved", || ctl::output(&mut save).is_ok());
     ctl::output(&mut crate::staging::restore(&backup, &place)).expect("restored");
     Server::start_in(place, |_| ())
 }

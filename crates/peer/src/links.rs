@@ -53,8 +53,6 @@ pub struct Links {
     pub(super) to: Vec<Link>,
     from: Vec<Incoming>,
     has_had_peers: bool,
-    /// The members whose process has exited, until there is a connection with them again.
-    exited: BTreeSet<u64>,
     /// Requests that could not be sent, with their destination.
     unsent: Vec<(u64, UnsentRequest)>,
     version: Release,
@@ -88,11 +86,6 @@ impl Links {
     /// Whether this member has had no peers since startup.
     pub fn is_alone(&self) -> bool {
         !self.has_had_peers
-    }
-
-    /// The peers that are known to have exited. One that is merely silent may still be running.
-    pub fn exited(&self) -> &BTreeSet<u64> {
-        &self.exited
     }
 
     /// The metrics of the current members.
@@ -353,7 +346,6 @@ impl Links {
                 self.has_had_peers = true;
             }
             Event::Connected(member, number, connection) => {
-                self.exited.remove(&member);
                 let Some(to) = self.to.iter_mut().find(|to| to.member == member) else { return };
                 match to.connect(number, connection) {
                     Ok(()) => setup.log_connected(member, number),
@@ -362,7 +354,6 @@ impl Links {
             }
             Event::Accepted(member, core, connection) => {
                 let Some(to) = self.to.iter().find(|to| to.member == member) else { return };
-                self.exited.remove(&member);
                 // The peer reconnected because the previous connection closed, which this side
                 // might not notice until much later.
                 self.from.retain(|from| {
@@ -391,13 +382,9 @@ impl Links {
                 self.handle(Event::Disconnected(member, Cause::Unknown), visit);
                 self.to.retain(|to| to.member != member);
                 self.from.retain(|from| from.member != member);
-                self.exited.remove(&member);
             }
             Event::Replaced(by) => self.rejected_by = Some(by),
             Event::Disconnected(member, cause) => {
-                if cause == Cause::Exit && self.to.iter().any(|to| to.member == member) {
-                    self.exited.insert(member);
-                }
                 let to = self.to.iter_mut().filter(|to| to.member == member);
                 let unsent = to
                     .flat_map(|to| to.data.take_waiting_requests())

@@ -552,8 +552,6 @@ impl<D: Disk> DriveLoop<D> {
         queue.publish(|view| {
             view.copy_from(engine);
             view.has_peers = !links.is_alone();
-            view.has_outlived_quorum =
-                !links.exited().is_empty() && engine.has_outlived_quorum(links.exited());
             view.now_ms = now_ms;
             view.turn_ended = Some(ended);
         });

@@ -398,28 +398,30 @@ fn a_backup_from_a_member_that_lags_has_every_acknowledged_write() {
     assert!(status.contains(&format!(r#""revision":{acknowledged},"#)), "{status}");
 }
 
-/// The member cannot have missed `auth enable` by a majority that is still running.
+/// Neither a rejected connection nor silence shows whether the others still accept writes.
 #[test]
-fn the_survivor_of_a_cluster_without_users_can_be_backed_up() {
-    let mut cluster = Cluster::start_with_default_timeouts();
-    cluster.members[1].process.kill();
-    cluster.members[2].process.kill();
-    let file = cluster.members[0].place.directory.path().join("backup");
-    let mut save = common::ctl::command(&cluster.ports()[..1], &["snapshot", "save"]);
-    // The others may have acknowledged writes that it lacks.
-    save.arg(&file);
-    wait_until("it names the flag", || {
-        common::ctl::output(&mut save).expect_err("no quorum").contains("--allow-stale")
-    });
-    assert!(!file.exists());
-    common::ctl::output(save.arg("--allow-stale")).expect("a backup");
-    assert_eq!(cluster.call(0, "/v3/maintenance/status", &json!({})).0, 200);
+fn the_survivor_of_a_cluster_without_users_is_backed_up_only_on_request() {
+    for signal in [libc::SIGKILL, libc::SIGSTOP] {
+        let cluster = Cluster::start_with_default_timeouts();
+        cluster.members[1..].iter().for_each(|member| member.process.signal(signal));
+        let file = cluster.members[0].place.directory.path().join("backup");
+        let mut save = common::ctl::command(&cluster.ports()[..1], &["snapshot", "save"]);
+        save.arg(&file);
+        wait_until("it names the flag", || {
+            common::ctl::output(&mut save).expect_err("no quorum").contains("--allow-stale")
+        });
+        assert!(!file.exists());
+        common::ctl::output(save.arg("--allow-stale")).expect("a backup");
+        // They may have enabled authentication.
+        assert_ne!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
+    }
 }
 
-/// Silent peers may have enabled authentication.
+/// The others may have changed the users.
 #[test]
-fn the_survivor_of_silent_peers_names_a_command_that_gives_a_backup() {
+fn the_survivor_of_a_cluster_with_users_names_a_command_that_gives_a_backup() {
     let mut cluster = Cluster::start_with_default_timeouts();
+    add_user(cluster.ports()[0], "", "root", PASSWORD, "root");
     Http::connect(cluster.ports()[0]).put("k", "v").expect("a response").expect("a put");
     cluster.wait_equal();
     cluster.members[1..].iter().for_each(|member| member.process.signal(libc::SIGSTOP));

@@ -203,6 +203,11 @@ impl Api {
         caller: &Caller,
         who: &Credential,
     ) -> Result<Permit, Status> {
+        self.confirm_root(caller, self.permit_root(caller, who).await?).await
+    }
+
+    /// The part of [`Api::authorize_root`] that needs no leader.
+    async fn permit_root(&self, caller: &Caller, who: &Credential) -> Result<Permit, Status> {
         // The source has the later users, so it can veto. It grants nothing: whoever has replaced it
         // must not get the data that only the standby still has. A certificate is not passed on to
         // it, so its denial counts only while the copy of the users may be arbitrarily old.
@@ -211,14 +216,18 @@ impl Api {
         {
             return Err(denied);
         }
-        self.confirm_root(caller, self.permit_latest(who, Store::check_admin).await?).await
+        self.permit_latest(who, Store::check_admin).await
     }
 
-    /// Like [`Api::authorize_root`], but tells a survivor's operator how to get a backup. Its silent
-    /// peers may have enabled authentication, so it cannot serve one itself.
+    /// Like [`Api::authorize_root`], but tells a survivor's operator how to get a backup.
+    ///
+    /// A member without users needs no leader. It may have missed `auth enable`, but its backup then
+    /// has nothing that its serializable reads would not return.
     async fn authorize_backup(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
-        let is_alone =
-            || self.settings.leader.id().is_none() && self.queue.view().needs_confirmation();
+        if self.queue.view().has_no_users() {
+            return self.permit_root(call, who).await;
+        }
+        let is_alone = || self.settings.leader.id().is_none() && self.queue.view().has_peers;
         let give_up = async {
             let _ = self.fail_when_leaderless(call.method).await;
             if is_alone() { Err(Status::TIMEOUT) } else { std::future::pending().await }

@@ -202,11 +202,9 @@ impl Api {
         caller: &Caller,
         mut permit: Permit,
     ) -> Result<Permit, Status> {
-        while self.queue.view().needs_confirmation() {
+        while self.queue.view().has_peers {
             match self.queue.call_any_leader(permit, ConfirmPermit).await.map_err(Status::from) {
                 Ok(_) => break,
-                // The quorum has exited in the meantime.
-                Err(_) if !self.queue.view().needs_confirmation() => {}
                 Err(status) if self.catch_up_after(&status, permit).await => {}
                 Err(status) => return Err(status),
             }

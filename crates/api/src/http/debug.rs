@@ -50,10 +50,7 @@ impl Api {
     async fn check_operator(&self, name: &str, caller: &Caller) -> Result<(), Status> {
         // Tools poll these pages on all members, and should not have to wait for a lost quorum.
         let is_polled = matches!(name, "hot" | "slow");
-        if is_polled
-            && self.queue.view().needs_confirmation()
-            && self.settings.leader.id().is_none()
-        {
+        if is_polled && self.queue.view().has_peers && self.settings.leader.id().is_none() {
             return Err(Status::NO_LEADER);
         }
         self.wait_for_auth().await?;

@@ -47,8 +47,6 @@ pub struct EngineView {
     pub is_joining: bool,
     /// Whether the cluster has had another member since this one started.
     pub has_peers: bool,
-    /// See [`Engine::has_outlived_quorum`].
-    pub has_outlived_quorum: bool,
     /// Monotonic time in milliseconds. May be up to 100 ms stale.
     pub now_ms: u64,
     /// When the turn finished, and its replies became ready.
@@ -56,12 +54,9 @@ pub struct EngineView {
 }
 
 impl EngineView {
-    /// Whether the leader must confirm an administrator's permit. There is one exception, so that
-    /// the survivor of a cluster without users can still be backed up: no majority is running that
-    /// could have enabled authentication, and a snapshot holds nothing that reads would not return.
-    pub(crate) fn needs_confirmation(&self) -> bool {
-        let has_no_users = self.auth.as_ref().is_some_and(|auth| auth.users().next().is_none());
-        self.has_peers && !(self.has_outlived_quorum && has_no_users)
+    /// Whether the auth store is known, and has no users.
+    pub(crate) fn has_no_users(&self) -> bool {
+        self.auth.as_ref().is_some_and(|auth| auth.users().next().is_none())
     }
 
     /// Whether this cluster is a standby whose takeover has begun, and has neither succeeded nor failed.

@@ -59,7 +59,6 @@ mod transfer;
 mod turn;
 mod watches;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
@@ -342,11 +341,6 @@ impl Engine {
                 && core.control.published.contains_key(&core.members.id)
         };
         if core.is_open() || has_earlier_users() { Some(&core.control.auth) } else { None }
-    }
-
-    /// Whether this core serves clients, but so many voters have `exited` that no quorum is left.
-    pub fn has_outlived_quorum(&self, exited: &BTreeSet<u64>) -> bool {
-        self.core.is_open() && !self.core.members.has_quorum_without(exited)
     }
 
     /// Whether this member was added, and has no vote until it has caught up.

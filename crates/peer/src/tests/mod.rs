@@ -344,7 +344,7 @@ fn an_added_member_is_accepted_and_a_removed_one_leaves_nothing() {
         drop(two);
         until([&mut one], |[one]| one.links.iter().all(|links| links.to.is_empty())).await;
         assert!(one.has_lost(2));
-        assert!(one.links.iter().all(|links| links.exited().is_empty() && !links.is_alone()));
+        assert!(one.links.iter().all(|links| !links.is_alone()));
         wait_until("nothing refers to the removed member", || shared.strong_count() == 0);
     });
 }

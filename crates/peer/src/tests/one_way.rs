@@ -27,7 +27,8 @@ fn all_cores_reach_a_member_whose_address_is_closed_silent_or_another_members() 
         for url in [CLOSED_PORT, &silent_url, &other_url] {
             let (mut one, mut two) = hidden_pair(url).await;
             talk(&mut one, &mut two).await;
-            assert!(one.links.iter().all(|links| links.exited().is_empty()), "{url}");
+            let mut latest = one.heard.iter().filter_map(|heard| heard.last());
+            assert!(!latest.any(|input| matches!(input, Input::PeerGone(_))), "{url}");
         }
     });
 }

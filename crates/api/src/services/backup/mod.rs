@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cored_conditions::Kind;
 use cored_engine::request::{self, CheckpointResult, Request};
-use cored_proto::backup::{Format, MAY_BE_STALE};
+use cored_proto::backup::{Format, MAY_BE_STALE, ONLY_A_COPY};
 use cored_proto::{coredpb, etcdserverpb as pb};
 use sha2::{Digest, Sha256};
 
@@ -87,6 +87,9 @@ impl Api {
     /// Waits until this member has applied every write that was acknowledged before the call.
     async fn catch_up_for_backup(&self, call: &Call) -> Result<(), Status> {
         match self.maintain(call, request::ReadIndex).await {
+            Ok(_) if self.queue.view().follows => {
+                Err(Status::fixed(Code::FailedPrecondition, ONLY_A_COPY))
+            }
             Ok(_) => Ok(()),
             // Unlike `Unavailable`, this code keeps etcdctl from retrying indefinitely.
             Err(status)
