@@ -74,25 +74,23 @@ fn an_older_copy_of_a_data_directory_is_rejected() {
     put(&cluster, leader, "the others go on");
 }
 
-/// They may have crashed before they logged the removal, and would then need it for their quorum.
+/// They may have crashed before they logged the commit, and would then need it for their quorum.
 #[test]
 fn a_removed_member_that_restarts_waits_for_the_others() {
-    let mut cluster = Cluster::start();
-    let leader = cluster.leader(&[0, 1, 2]);
-    let (staying, removed) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.wait_equal();
+    // The removal needs both members, so the removed one logs it.
+    let mut cluster = Cluster::start_many(2, |_| Vec::new());
+    let leader = cluster.leader(&[0, 1]);
+    let removed = 1 - leader;
     let remove = json!({ "ID": cluster.id(removed).to_string() });
     wait_until("it is removed", || {
-        cluster.call(leader, "/v3/cluster/member/remove", &remove).0 == 200
+        // The second status means that an earlier attempt has succeeded.
+        matches!(cluster.call(leader, "/v3/cluster/member/remove", &remove).0, 200 | 404)
     });
     assert!(cluster.members[removed].process.end().0.success());
-    for at in [leader, staying] {
-        cluster.members[at].process.kill();
-    }
+    cluster.members[leader].process.kill();
     cluster.restart(removed);
     assert!(cluster.members[removed].process.output.wait_for("starting a cored member", 0));
     cluster.restart(leader);
-    cluster.restart(staying);
     let (_, log) = cluster.members[removed].process.end();
     assert!(log.contains("permanently removed from the cluster"), "{log}");
     cluster.wait_ready(leader);
