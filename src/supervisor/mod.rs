@@ -123,10 +123,12 @@ fn announce_readiness(shared: &Shared, keys: usize) {
         logging::print_stderr(&banner::text(config, *io));
     }
     let is_open = |url: &&Url| {
-        let is_guarded = url.is_secure() && config.client_tls.requires_certificate();
-        !is_guarded && url.address().is_some_and(|address| !address.ip().is_loopback())
+        !config.client_tls.guards(url)
+            && url.address().is_some_and(|address| !address.ip().is_loopback())
     };
-    for url in config.listen_client_urls.iter().filter(is_open) {
+    for url in
+        config.listen_client_urls.iter().chain(&config.listen_client_http_urls).filter(is_open)
+    {
         tracing::warn!(%url, "anyone who can reach this address can read and write everything, unless authentication is enabled");
     }
     tracing::info!("ready to serve client requests");

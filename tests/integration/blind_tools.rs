@@ -7,11 +7,11 @@ use std::thread;
 use cored_config::tls::Pair;
 use rcgen::date_time_ymd;
 
-use crate::common::certificates::Authority;
+use crate::common::certificates::{Authority, tunnel};
 use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::common::network::LinkState;
 use crate::common::wait::wait_until;
-use crate::common::{self, Server, ctl};
+use crate::common::{self, Server, ServerSetup, ctl};
 
 const COMMANDS: [&str; 3] = ["member replace m2 --yes", "recover", "report"];
 
@@ -112,7 +112,15 @@ fn no_command_takes_a_rejection_or_a_wrong_address_for_a_loss() {
     }
     let members = || common::wait::wait_for("the members", || run(right, "member list").ok());
     let before = members();
-    let mut standby = Server::start_with(|command| _ = command.args(follow_flags(right)));
+    let (place, secure) = (ServerSetup::new(), common::free_port());
+    tunnel(place.client, secure, &authority.client(Some(&authority.issue("operator"))));
+    let guarded = [
+        format!("--listen-client-urls=https://127.0.0.1:{secure}"),
+        format!("--cert-file={}", path(&own.cert_file)),
+        format!("--key-file={}", path(&own.key_file)),
+        format!("--trusted-ca-file={}", path(&authority.file)),
+    ];
+    let mut standby = Server::start_in(place, |it| _ = it.args(follow_flags(right)).args(&guarded));
     let metrics = || standby.http().request("GET", "/metrics", b"").expect("a response").text();
     wait_until("it replicates", || metrics().contains("state=\"replicating\"} 1"));
     assert!(metrics().contains("cored_certificate_expiry_timestamp_seconds{file="));
@@ -135,7 +143,7 @@ fn no_command_takes_a_rejection_or_a_wrong_address_for_a_loss() {
     assert_eq!(members(), before);
     for blindness in wrong {
         standby.process.kill();
-        standby.restart_with(|command| _ = command.args(follow_flags(blindness)));
+        standby.restart_with(|command| _ = command.args(follow_flags(blindness)).args(&guarded));
         wait_until(&format!("the standby says {:?}", blindness.cause), || {
             let status = ctl::run(&[standby.port()], &["follow", "status", "--user=root:pw"]);
             let log = standby.process.output.text();

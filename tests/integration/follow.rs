@@ -21,7 +21,7 @@ use cored_proto::etcdserverpb as pb;
 use prost::Message;
 use serde_json::{Value, json};
 
-use crate::common::certificates::Authority;
+use crate::common::certificates::{Authority, tunnel};
 use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::common::grpc::{self, Reply, Request, unary};
 use crate::common::http::{b64, number, text};
@@ -348,9 +348,12 @@ fn does_not_lend_its_certificate(place: ServerSetup, enables_later: bool) {
         .for_each(as_root);
 
     let (place, secure) = (ServerSetup::new(), common::free_port());
-    let (port, here) = (place.client, format!("https://127.0.0.1:{secure}"));
+    let here = format!("https://127.0.0.1:{secure}");
+    let nameless = authority
+        .issue_with("nameless", |it| _ = it.distinguished_name.remove(rcgen::DnType::CommonName));
+    tunnel(place.client, secure, &authority.client(Some(&nameless)));
     let member = Server::start_in(place, |command| {
-        tls(command, &format!("http://127.0.0.1:{port},{here}"));
+        tls(command, &here);
         command.args([format!("--follow={there}"), flag("follow-cacert", &authority.file)]);
         command.args([flag("follow-cert", &root.cert_file), flag("follow-key", &root.key_file)]);
     });

@@ -41,6 +41,13 @@ pub struct Service {
     pub user: Option<Credentials>,
 }
 
+impl Service {
+    /// Whether the member shows a client certificate to any of the endpoints.
+    pub fn presents_certificate(&self) -> bool {
+        self.pair.is_some() && self.endpoints.iter().any(|it| !it.starts_with("http://"))
+    }
+}
+
 /// A user's name and password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {

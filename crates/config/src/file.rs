@@ -4,14 +4,13 @@
 //! member may start despite them.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use super::flag::CLIENT_ALLOWED_CN;
 use super::flag_values::ITEM_END;
 use super::ignored::{Cause, IgnoredSetting};
 use super::table::{self, Flag, Form};
-use super::value;
 use super::yaml::{self, Map, Node, Stream, Value};
+use super::{encoding, go, value};
 
 /// The file's nested sections. Any other map is a type error.
 const SECTIONS: &[&str] = &[
@@ -45,11 +44,18 @@ const UNCHECKED: &[&str] =
 /// Flags for which the empty string is a value. For all others it selects the default.
 const MAY_BE_EMPTY: &[&str] = &["auth-token", "initial-cluster-token"];
 
-/// Why the file was rejected. The texts match etcd's.
+/// Why the file was rejected. Where etcd has the same check, the text matches etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
     #[error("open {path}: {reason}")]
     Open { path: String, reason: String },
+    #[error("{path}: {source}")]
+    Encoding { path: String, source: encoding::Error },
+    #[error(
+        "{path}: line {line} has the invisible character U+{code:04X} in or around its key; retype \
+         that line"
+    )]
+    Invisible { path: String, line: usize, code: u32 },
     #[error("error converting YAML to JSON: yaml: {0}")]
     Syntax(String),
     /// The top-level value is not a map.
@@ -97,8 +103,11 @@ enum Priority {
 }
 
 pub(super) fn read(path: &str) -> Result<Content, FileError> {
-    let text = std::fs::read_to_string(Path::new(path))
+    let bytes = std::fs::read(path)
         .map_err(|error| FileError::Open { path: path.to_owned(), reason: error.to_string() })?;
+    let text = encoding::decode(&bytes)
+        .map_err(|source| FileError::Encoding { path: path.to_owned(), source })?;
+    reject_invisible_keys(path, &text)?;
     let stream = yaml::parse(&text).map_err(FileError::Syntax)?;
     let mut content = Content::default();
     let Some((first, later)) = stream.documents.split_first() else { return Ok(content) };
@@ -109,6 +118,21 @@ pub(super) fn read(path: &str) -> Result<Content, FileError> {
     }
     later.iter().for_each(|document| content.ignore("", document, Cause::LaterDocument, None));
     Ok(content)
+}
+
+/// Text that was copied from a web page can have no-break spaces. To YAML they are letters, so a key that
+/// looks right would be unknown, and its setting ignored.
+fn reject_invisible_keys(path: &str, text: &str) -> Result<(), FileError> {
+    for (index, line) in text.lines().enumerate() {
+        let (before_comment, _) = line.split_once('#').unwrap_or((line, ""));
+        let (key, value) = before_comment.split_once(':').unwrap_or((before_comment, ""));
+        let mut characters = key.chars().chain(value.chars().take(1));
+        if let Some(c) = characters.find(|c| !c.is_ascii() && !go::is_printable(*c)) {
+            let path = path.to_owned();
+            return Err(FileError::Invisible { path, line: index + 1, code: c.into() });
+        }
+    }
+    Ok(())
 }
 
 impl Content {

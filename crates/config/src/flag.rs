@@ -49,9 +49,9 @@ pub struct Flag {
 }
 
 impl Flag {
-    /// Returns `value`, redacted if this flag is a secret.
+    /// Returns `value`, redacted if this flag is a secret or has key prefixes.
     pub fn shown<'a>(&self, value: &'a str) -> &'a str {
-        if SECRETS.contains(&self.name) { "…" } else { value }
+        if SECRETS.contains(&self.name) || self.name == AUDIT_PREFIXES.name { "…" } else { value }
     }
 }
 

@@ -40,9 +40,12 @@ pub fn quoted(bytes: impl AsRef<[u8]>) -> String {
 }
 
 /// Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space.
-fn is_printable(c: char) -> bool {
+pub fn is_printable(c: char) -> bool {
+    if c.is_ascii() {
+        return !c.is_control();
+    }
     let group = c.general_category_group();
-    c == ' ' || !matches!(group, GeneralCategoryGroup::Separator | GeneralCategoryGroup::Other)
+    !matches!(group, GeneralCategoryGroup::Separator | GeneralCategoryGroup::Other)
 }
 
 /// Parses a double-quoted or backquoted literal at the start of `text`, skipping whitespace.

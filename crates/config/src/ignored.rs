@@ -100,11 +100,7 @@ impl IgnoredSetting {
             matches!(self.cause, Cause::UnknownKey | Cause::ReplacedKey | Cause::LaterDocument);
         let is_unknown_key = is_key && table::find(&key.to_lowercase()).is_none();
         let has_tls = |urls: &[Url]| urls.iter().any(Url::is_secure);
-        let client_urls = [
-            &config.listen_client_urls,
-            &config.listen_client_http_urls,
-            &config.listen_metrics_urls,
-        ];
+        let client_urls = [&config.listen_client_urls, &config.listen_client_http_urls];
         let clients = client_urls.iter().any(|urls| has_tls(urls)).then_some(&config.client_tls);
         let peers = has_tls(&config.listen_peer_urls).then_some(&config.peer_tls);
         // The client and peer TLS settings, each only if the name refers to it and it is in use.
@@ -113,7 +109,9 @@ impl IgnoredSetting {
             (false, false) if is_unknown_key || key != self.name => [clients, peers],
             (false, _) => [clients, None],
         };
-        let side_is = |test: fn(&Tls) -> bool| sides.into_iter().flatten().any(test);
+        // Without TLS, a side has none of the restrictions.
+        let side_is =
+            |test: fn(&Tls) -> bool| sides == [None, None] || sides.into_iter().flatten().any(test);
         let any_is = |test: fn(&Tls) -> bool| [clients, peers].into_iter().flatten().any(test);
         let requests_tls = value.contains("https:") || value.contains("unixs:");
         if is(&["clientcertauth", "certauth", "clientauth"]) {

@@ -10,6 +10,8 @@
 #![forbid(unsafe_code)]
 
 pub mod discovery;
+pub mod encoding;
+pub mod escape;
 mod features;
 mod file;
 mod flag;
@@ -289,6 +291,14 @@ pub enum Error {
     DiscoveryEndpoint,
     #[error("--follow-cert and --follow-key must be set together")]
     FollowPair,
+    /// A standby proxies each call with its own certificate.
+    #[error(
+        "clients without a certificate could reach the source through {0}, because this member \
+         presents --follow-cert for them. Use only https:// client URLs, with the source's \
+         --trusted-ca-file. If the source needs no certificate, or this cluster has taken over, \
+         remove --follow-cert and --follow-key"
+    )]
+    OpenStandby(Url),
     #[error("--discovery-cert and --discovery-key must be set together")]
     DiscoveryPair,
     #[error(transparent)]

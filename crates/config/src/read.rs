@@ -7,6 +7,7 @@ use clap::builder::ValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
+use super::encoding::BYTE_ORDER_MARK;
 use super::flag_values::{Provenance, Values};
 use super::help::{USAGE, help};
 use super::ignored::{self, Cause, IgnoredSetting};
@@ -60,7 +61,9 @@ pub fn read(
     let mut values = Values::defaults();
     let mut notices = Vec::new();
     command_line(arguments, &mut values, &mut notices)?;
-    let environment: BTreeMap<String, String> = environment.into_iter().collect();
+    // The first name in an environment file may start with the file's byte order mark.
+    let unmarked = |(name, value): (String, String)| (name.replace(BYTE_ORDER_MARK, ""), value);
+    let environment: BTreeMap<String, String> = environment.into_iter().map(unmarked).collect();
     let variable = || {
         let names = ["CORED_CONFIG_FILE", "ETCD_CONFIG_FILE"];
         names.iter().find_map(|name| environment.get(*name).filter(|path| !path.is_empty()))

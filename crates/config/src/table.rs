@@ -218,7 +218,10 @@ const FLAGS: &[Flag] = &[
         "Endpoints of an etcd or cored to migrate from, until `coredctl follow take-over`.",
     ),
     follow("follow-cacert", "Path to the CA bundle for verifying the source."),
-    follow("follow-cert", "Path to the client certificate for the source."),
+    follow(
+        "follow-cert",
+        "Path to the client certificate for the source. All clients then need one too.",
+    ),
     follow("follow-key", "Path to the key of --follow-cert."),
     follow("follow-user", "User on the source with the root role, as NAME[:PASSWORD]."),
     follow("follow-password", "Password for --follow-user."),

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::flag_values::Values;
+use super::url::Url;
 
 /// TLS settings for client or peer connections. The flags named below are the client ones; the peer
 /// flags are prefixed with `peer-`.
@@ -19,7 +20,7 @@ pub struct Tls {
     /// common name.
     pub client_cert_auth: bool,
     pub allowed: CertificateFilter,
-    /// `--auto-tls`: generate a self-signed certificate if `pair` is unset.
+    /// `--auto-tls`: generate a self-signed certificate. The flag has no effect beside `--cert-file`.
     pub auto: bool,
     /// `--self-signed-cert-validity`.
     pub auto_years: u64,
@@ -59,6 +60,11 @@ impl Tls {
 
     pub fn requires_certificate(&self) -> bool {
         self.trusted_ca_file.is_some() || self.client_cert_auth
+    }
+
+    /// Whether only those with a certificate can connect to the listener at `url`.
+    pub fn guards(&self, url: &Url) -> bool {
+        url.is_secure() && self.requires_certificate()
     }
 }
 
@@ -129,6 +135,12 @@ pub enum Error {
     /// etcd starts, and admits those whom the setting was meant to keep out.
     #[error("{setting} would restrict nobody, because {why}")]
     NoEffect { setting: &'static str, why: &'static str },
+    /// etcd starts, and trusts the system's CAs.
+    #[error(
+        "--{prefix}client-cert-auth would admit anyone with a certificate from a public CA. Name \
+         your own CA in --{prefix}trusted-ca-file"
+    )]
+    PublicAuthorities { prefix: &'static str },
 }
 
 /// Reads the flags that start with `prefix`, which is empty or `peer-`.
@@ -161,14 +173,15 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
     }
     let auto_years = auto_years.max(1);
     let is_peer = !prefix.is_empty();
+    let own = pair("", |key, cert| Error::Pair { key, cert })?;
     Ok(Tls {
-        pair: pair("", |key, cert| Error::Pair { key, cert })?,
+        auto: auto && own.is_none(),
+        pair: own,
         client_pair: pair("client-", |key, cert| Error::ClientPair { key, cert })?,
         trusted_ca_file: path("trusted-ca-file"),
         crl_file: path(if is_peer { "crl-file" } else { "client-crl-file" }),
         client_cert_auth: values.boolean(&format!("{prefix}client-cert-auth")),
         allowed: allowed(values, is_peer)?,
-        auto,
         auto_years,
         check_address: is_peer && !values.boolean("peer-skip-client-san-verification"),
         min,
@@ -178,7 +191,7 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
 }
 
 /// Fails if a setting that restricts clients would not be applied. `is_secure` says whether any of their
-/// listeners uses TLS.
+/// listeners uses TLS. A listener for metrics does not count, because it serves no keys.
 pub(super) fn check_client_restrictions(tls: &Tls, is_secure: bool) -> Result<(), Error> {
     let demands = [
         (tls.client_cert_auth, "--client-cert-auth"),
@@ -195,7 +208,7 @@ pub(super) fn check_client_restrictions(tls: &Tls, is_secure: bool) -> Result<()
     } else if !tls.requires_certificate() {
         reject_any(&filters, "clients need no certificate. Add --trusted-ca-file")
     } else {
-        Ok(())
+        reject_public_authorities(tls, "")
     }
 }
 
@@ -208,7 +221,7 @@ pub(super) fn check_peer_restrictions(tls: &Tls, is_secure: bool) -> Result<(), 
     let authority = (tls.trusted_ca_file.is_some(), "--peer-trusted-ca-file");
     let revoked = (tls.crl_file.is_some(), "--peer-crl-file");
     let names = (tls.allowed != CertificateFilter::All, "the list of allowed peer names");
-    if tls.auto && tls.pair.is_none() {
+    if tls.auto {
         let why = "--peer-auto-tls verifies no certificate. Use --peer-cert-file and --peer-key-file instead";
         reject_any(&[demand, authority, revoked, names], why)
     } else if !is_secure {
@@ -220,8 +233,16 @@ pub(super) fn check_peer_restrictions(tls: &Tls, is_secure: bool) -> Result<(), 
     } else if !tls.requires_certificate() {
         reject_any(&[revoked, names], "peers need no certificate. Add --peer-trusted-ca-file")
     } else {
-        Ok(())
+        reject_public_authorities(tls, "peer-")
     }
+}
+
+/// Without a CA of its own, a member trusts those of the system. Only allowed names then keep strangers out.
+fn reject_public_authorities(tls: &Tls, prefix: &'static str) -> Result<(), Error> {
+    if tls.trusted_ca_file.is_none() && tls.allowed == CertificateFilter::All {
+        return Err(Error::PublicAuthorities { prefix });
+    }
+    Ok(())
 }
 
 /// Fails with the first of the `settings` that is given.

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use cored_proto::sizes;
 
-use super::discovery;
+use super::discovery::{self, Service};
 use super::features::{COMPACT_HASH_CHECK, Features, INITIAL_CORRUPT_CHECK};
-use super::flag::{CLIENT_ALLOWED_CN, Form, SECRETS};
+use super::flag::{CLIENT_ALLOWED_CN, Form};
 use super::flag_values::Values;
 use super::tls::{self, Tls};
 use super::url::{self, Url};
@@ -110,8 +110,13 @@ pub(super) fn config(
     {
         return Err(Error::PeerCertificate(url.to_string().replace("https://", "")));
     }
-    let has_client_tls = client_urls().chain(&listen_metrics_urls).any(Url::is_secure);
-    tls::check_client_restrictions(&client_tls, has_client_tls)?;
+    tls::check_client_restrictions(&client_tls, client_urls().any(Url::is_secure))?;
+    let follow = discovery::source(values)?;
+    if follow.as_deref().is_some_and(Service::presents_certificate)
+        && let Some(url) = client_urls().find(|url| !client_tls.guards(url))
+    {
+        return Err(Error::OpenStandby(url.clone()));
+    }
     tls::check_peer_restrictions(&peer_tls, listen_peer_urls.iter().any(Url::is_secure))?;
     listen_peer_urls
         .iter()
@@ -155,7 +160,7 @@ pub(super) fn config(
         host_whitelist: parse_allowlist(values.text("host-whitelist")),
         initial_cluster,
         discovery: discovery::read(values, notices)?,
-        follow: discovery::source(values)?,
+        follow,
         audit_log: match values.text("audit-log") {
             "" => None,
             path => Some(path.to_owned()),
@@ -220,17 +225,20 @@ pub(super) fn config(
 /// a line break in a name could pose as a line of a tool's output.
 fn reject_control_characters(values: &Values) -> Result<(), Error> {
     for flag in table::flags().chain([&CLIENT_ALLOWED_CN]) {
-        // JSON may span lines, and a password may be anything.
-        if flag.name == "log-rotation-config-json" || SECRETS.contains(&flag.name) {
-            continue;
-        }
-        let items = match flag.form {
-            Form::Text => vec![values.text(flag.name).to_owned()],
-            Form::List => values.list(flag.name),
+        let text = values.text(flag.name);
+        let list = values.list(flag.name);
+        let items = match (flag.name, flag.form) {
+            // JSON may span lines, and a password may be anything.
+            ("log-rotation-config-json" | "discovery-password" | "follow-password", _) => continue,
+            ("discovery-user" | "follow-user", _) => text.split(':').take(1).collect(),
+            (_, Form::Text) => vec![text],
+            (_, Form::List) => list.iter().map(String::as_str).collect(),
+            // The white space around these is dropped.
+            (_, Form::Urls | Form::Origins) => text.split(',').map(str::trim).collect(),
             _ => continue,
         };
         if let Some(value) = items.into_iter().find(|item| item.contains(char::is_control)) {
-            return Err(Error::ControlCharacter { flag: flag.name, value });
+            return Err(Error::ControlCharacter { flag: flag.name, value: value.to_owned() });
         }
     }
     Ok(())

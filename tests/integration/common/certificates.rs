@@ -5,6 +5,7 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cored_client::Endpoint;
 use cored_config::tls::Pair;
 use cored_net::tls::{Trust, client};
 use rcgen::{
@@ -105,4 +106,24 @@ pub fn get_status_line(connection: &mut TlsStream, path: &str) -> io::Result<Str
     }
     let response = String::from_utf8_lossy(&response).into_owned();
     Ok(response.lines().next().unwrap_or_default().to_owned())
+}
+
+/// Forwards each plaintext connection at the port `plain` to the port `secure`, as `client`.
+pub fn tunnel(plain: u16, secure: u16, client: &ClientConfig) {
+    let listener = std::net::TcpListener::bind(("127.0.0.1", plain)).expect("a free port");
+    let endpoint = Endpoint::new(&format!("127.0.0.1:{secure}"), Some(client.clone())).unwrap();
+    let forward = move |near: std::net::TcpStream| {
+        near.set_nonblocking(true)?;
+        cored_client::runtime()?.block_on(async {
+            let mut near = tokio::net::TcpStream::from_std(near)?;
+            let mut far = endpoint.dial().await.map_err(io::Error::other)?;
+            tokio::io::copy_bidirectional(&mut near, &mut far).await
+        })
+    };
+    std::thread::spawn(move || {
+        for near in listener.incoming().flatten() {
+            let forward = forward.clone();
+            std::thread::spawn(move || forward(near));
+        }
+    });
 }

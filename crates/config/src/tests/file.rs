@@ -7,6 +7,10 @@ use crate::tls::CertificateFilter;
 /// Parses a configuration file with this content, alongside `arguments` and one environment
 /// variable.
 pub fn file(content: &str, arguments: &[&str]) -> Result<(Config, Vec<Notice>), EarlyExit> {
+    saved(content.as_bytes(), arguments)
+}
+
+fn saved(content: &[u8], arguments: &[&str]) -> Result<(Config, Vec<Notice>), EarlyExit> {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let path = directory.path().join("etcd.yml");
     std::fs::write(&path, content).expect("written");
@@ -231,4 +235,24 @@ experimental-corrupt-check-time: 10m
     assert_eq!(config.client_tls.crl_file, Some("revoked".into()));
     assert_eq!(config.auth_token, AuthToken::None);
     assert_eq!(config.watch_progress_interval, Duration::from_secs(7));
+}
+
+#[test]
+fn a_file_is_read_however_it_was_saved() {
+    let clean = file("name: a\ndata-dir: b\n", &[]).expect("valid").0;
+    let text = "\u{feff}name: a\r\n\u{feff}data-dir: b\r\n";
+    let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+    for bytes in [text.as_bytes(), &little, &big] {
+        assert_eq!(saved(bytes, &[]).expect("valid").0, clean);
+    }
+}
+
+#[test]
+fn an_invisible_character_does_not_turn_a_key_into_an_unknown_one() {
+    for line in ["\u{a0}data-dir: b", "data-dir\u{200b}: b", "data-dir:\u{a0}b"] {
+        let text = rejected(&format!("name: a\n{line}\n"));
+        assert!(text.contains("line 2 has the invisible character U+"), "{text}");
+    }
+    assert!(file("# a\u{a0}comment\nfollow-password: a\u{a0}b", &[]).is_ok());
 }

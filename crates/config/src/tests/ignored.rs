@@ -69,7 +69,7 @@ fn a_harmless_ignored_key_only_warns() {
         "  client-cert-auht: false",
         "  skip-client-san-verification: true",
         "  trusted-ca-file: ca\n  ca-file: ca\n  client_cert_auth: true",
-        "  client-cert-auth: false\n  client-cert-auth: true",
+        "  client-cert-auth: false\n  client-cert-auth: true\n  allowed-cn: [a]",
         "  <<: {client-cert-auth: true}\n  client-cert-auth: false",
         "x-tls: &tls {trusted-ca-file: ca}\npeer-transport-security: {<<: *tls, cert-file: c, key-file: k}",
         "certificates: {client-cert: &c c}\nname: *c",
@@ -79,7 +79,16 @@ fn a_harmless_ignored_key_only_warns() {
     ] {
         assert_eq!(rejected(file(&format!("{OPEN}{more}"), &[])), None, "{more}");
     }
-    assert_eq!(rejected(file("client-cert-auht: true", &[])), None, "there is no TLS");
+}
+
+#[test]
+fn an_ignored_restriction_prevents_startup_without_tls_too() {
+    let key = "client-cert-auht";
+    assert_eq!(rejected(file(&format!("{key}: true"), &[])).as_deref(), Some(key));
+    let flag = "--client-cert-auth";
+    assert_eq!(rejected(file("name: a", &[flag])).as_deref(), Some(flag));
+    let variable = "ETCD_PEER_CA_FILE";
+    assert_eq!(rejected(with(&[], &[(variable, "ca")])).as_deref(), Some(variable));
 }
 
 #[test]
@@ -108,13 +117,7 @@ fn an_ignored_security_variable_prevents_startup() {
     {
         assert_eq!(rejected(with(&flags, &[(name, "true")])).as_deref(), Some(name));
     }
-    for name in [
-        "ETCD_ROOT_PASSWORD",
-        "ETCD_SSL_DIR",
-        "ETCD_CERT",
-        "ETCD_CLIENT_SERVICE_PORT",
-        "ETCD_PEER_CA_FILE",
-    ] {
+    for name in ["ETCD_ROOT_PASSWORD", "ETCD_SSL_DIR", "ETCD_CERT", "ETCD_CLIENT_SERVICE_PORT"] {
         assert_eq!(rejected(with(&flags, &[(name, "x")])), None, "{name}");
     }
 }

@@ -101,6 +101,8 @@ fn every_go_flag_syntax_is_accepted() {
 #[test]
 fn a_control_character_in_a_path_or_a_name_is_an_error() {
     for flag in ["data-dir", "wal-dir", "name", "initial-cluster-token", "log-outputs", "audit-log"]
+        .into_iter()
+        .chain(["follow-user", "discovery-user"])
     {
         for value in ["a\r", "a\nb", "\u{1b}[2J", "a\u{9b}"] {
             let text = invalid(&[&format!("--{flag}={value}")]);
@@ -109,7 +111,16 @@ fn a_control_character_in_a_path_or_a_name_is_an_error() {
         }
     }
     assert!(with(&[], &[("ETCD_DATA_DIR", "data\r")]).is_err());
+    assert!(invalid(&["--listen-metrics-urls=unix://a\rb"]).contains("control character"));
+    assert!(!invalid(&["--follow-user=a\r:secret"]).contains("secret"));
+    assert!(with(&["--follow-user=a:b\r", "--follow-password=\t"], &[]).is_ok());
     assert_eq!(config(&["--name=é 名"]).name, "é 名");
+}
+
+#[test]
+fn the_byte_order_mark_of_an_environment_file_hides_no_variable() {
+    let (config, _) = with(&[], &[("\u{feff}ETCD_DATA_DIR", "data")]).expect("valid");
+    assert_eq!(config.data_dir, PathBuf::from("data"));
 }
 
 #[test]

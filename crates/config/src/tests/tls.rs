@@ -61,7 +61,7 @@ fn tls_flag_errors_match_etcd() {
 #[test]
 fn client_and_peer_tls_flags_are_separate() {
     let config = config(&[
-        "--listen-metrics-urls=https://127.0.0.1:1",
+        "--listen-client-http-urls=https://127.0.0.1:1",
         "--trusted-ca-file=ca",
         "--cert-file=c",
         "--key-file=k",
@@ -82,13 +82,16 @@ fn client_and_peer_tls_flags_are_separate() {
 
 const CLIENT_TLS: &str = "--listen-client-urls=https://127.0.0.1:1,http://127.0.0.1:2 \
     --advertise-client-urls=https://a:1 --cert-file=c --key-file=k";
+const METRICS_TLS: &str = "--listen-metrics-urls=https://127.0.0.1:1 --cert-file=c --key-file=k";
 const PEER_PAIR: &str = "--peer-cert-file=c --peer-key-file=k";
 const PEER_URLS: &str = "--listen-peer-urls=https://127.0.0.1:3,http://127.0.0.1:4";
 
 #[test]
 fn tls_flags_cause_warnings_for_each_plaintext_url() {
-    let flags =
-        format!("{CLIENT_TLS} {PEER_PAIR} {PEER_URLS} --client-cert-auth --peer-client-cert-auth");
+    let flags = format!(
+        "{CLIENT_TLS} {PEER_PAIR} {PEER_URLS} --client-cert-auth --peer-client-cert-auth \
+         --trusted-ca-file=ca --peer-trusted-ca-file=ca"
+    );
     let (_, notices) = with(&flags.split(' ').collect::<Vec<_>>(), &[]).expect("valid");
     for (key, url) in [("client-url", "http://127.0.0.1:2"), ("peer-url", "http://127.0.0.1:4")] {
         let about = |notice: &&Notice| notice.key == key && notice.value == url;
@@ -106,6 +109,7 @@ fn a_restriction_that_would_not_apply_is_an_error() {
         [&of_listeners[..], &["--peer-trusted-ca-file=ca", "--peer-crl-file=r"]].concat();
     for (base, restrictions, why) in [
         ("--cert-file=c --key-file=k", [client_filters, client_demands].concat(), "no client URL"),
+        (METRICS_TLS, [client_filters, client_demands].concat(), "no client URL"),
         (CLIENT_TLS, client_filters.into(), "clients need no certificate"),
         ("--name=a", of_peers.clone(), "no peer URL"),
         (PEER_PAIR, of_listeners, "no peer URL"),
@@ -125,4 +129,50 @@ fn a_restriction_that_would_not_apply_is_an_error() {
 fn a_member_can_trust_peers_with_tls_before_it_listens_with_it() {
     let flags = format!("{PEER_PAIR} --peer-trusted-ca-file=ca --peer-crl-file=r");
     assert!(with(&flags.split(' ').collect::<Vec<_>>(), &[]).is_ok());
+}
+
+fn words(flags: &str) -> Vec<&str> {
+    flags.split_whitespace().collect()
+}
+
+#[test]
+fn a_certificate_from_a_public_ca_is_not_enough() {
+    for (flags, names) in [
+        (format!("{CLIENT_TLS} --client-cert-auth"), "--client-cert-allowed-hostname=a"),
+        (format!("{PEER_URLS} {PEER_PAIR} --peer-client-cert-auth"), "--peer-cert-allowed-cn=a"),
+    ] {
+        assert!(invalid(&words(&flags)).contains("public CA"), "{flags}");
+        assert!(with(&words(&format!("{flags} {names}")), &[]).is_ok(), "{flags}");
+    }
+}
+
+/// With `auto`, a member accepts any certificate of a peer that it dials.
+#[test]
+fn auto_tls_has_no_effect_beside_a_certificate() {
+    let flags = format!("{PEER_URLS} {PEER_PAIR} --peer-trusted-ca-file=ca --peer-auto-tls");
+    assert!(!config(&words(&flags)).peer_tls.auto);
+}
+
+#[test]
+fn a_standby_with_a_certificate_requires_one_on_each_client_url() {
+    let pair = "--follow-cert=c --follow-key=k";
+    let standby = format!(
+        "--follow=https://a:1 {pair} --listen-client-urls=https://127.0.0.1:1 \
+         --advertise-client-urls=https://b:1 --cert-file=c --key-file=k"
+    );
+    for more in [
+        "",
+        "--follow=a:1",
+        "--trusted-ca-file=ca --listen-client-urls=https://127.0.0.1:1,http://127.0.0.1:1",
+        "--trusted-ca-file=ca --listen-client-urls=https://127.0.0.1:1,unix://socket",
+        "--trusted-ca-file=ca --listen-client-http-urls=http://127.0.0.1:2",
+    ] {
+        let text = invalid(&words(&format!("{standby} {more}")));
+        assert!(text.starts_with("clients without a certificate could reach"), "{more}: {text}");
+    }
+    for more in
+        ["--trusted-ca-file=ca --listen-metrics-urls=http://127.0.0.1:2", "--follow=http://a:1"]
+    {
+        assert!(with(&words(&format!("{standby} {more}")), &[]).is_ok(), "{more}");
+    }
 }
