@@ -16,9 +16,9 @@ use rustls::sign::{CertifiedKey, SigningKey};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::revocation_list::CertificateRevocationList;
 
-use super::Error;
 use super::certificate::Certificate;
 use super::chain::Roots;
+use super::{Error, pem};
 
 /// Detects changes to a file: mtime (seconds and nanoseconds), size and inode. `None` if the file
 /// does not exist.
@@ -64,14 +64,10 @@ pub(super) fn pair(pair: &Pair, provider: &CryptoProvider) -> Result<CertifiedKe
 /// `PRIVATE KEY` (Talos writes `ED25519 PRIVATE KEY`). The label does not determine the format:
 /// PKCS #8, PKCS #1 and SEC 1 are all tried.
 fn private_key(path: &Path, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, Error> {
-    let bytes = read(path)?;
-    let text = String::from_utf8_lossy(&bytes);
-    let lines = text.lines().map(|line| match line.trim_end().strip_suffix(" PRIVATE KEY-----") {
-        Some(start) if start.starts_with("-----BEGIN") => "-----BEGIN PRIVATE KEY-----",
-        Some(start) if start.starts_with("-----END") => "-----END PRIVATE KEY-----",
-        _ => line,
-    });
-    let key = PrivateKeyDer::from_pem_slice(lines.collect::<Vec<_>>().join("\n").as_bytes())
+    let blocks = blocks(path)?;
+    let block = blocks.iter().find(|block| block.label.ends_with("PRIVATE KEY"));
+    let text = block.map(|block| block.text_as("PRIVATE KEY")).unwrap_or_default();
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
         .map_err(|_| invalid_file(path, "tls: failed to find any PEM data in key input"))?;
     let der = || key.secret_der().to_vec();
     let load = |key| provider.key_provider.load_private_key(key);
@@ -81,15 +77,32 @@ fn private_key(path: &Path, provider: &CryptoProvider) -> Result<Arc<dyn Signing
         .map_err(|error| invalid_file(path, format!("tls: failed to parse private key: {error}")))
 }
 
-/// Reads the certificates of a PEM file, of which there is at least one.
-pub(super) fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    certificates(path, &read(path)?)
+fn blocks(path: &Path) -> Result<Vec<pem::Block>, Error> {
+    pem::blocks(&read(path)?).map_err(|error| invalid_file(path, error))
 }
 
-fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let found: Vec<_> = CertificateDer::pem_slice_iter(pem)
-        .collect::<Result<_, _>>()
-        .map_err(|error| invalid_file(path, error))?;
+/// Decodes a block of the file at `path` as if it had this `label`.
+fn decode<T: PemObject>(path: &Path, block: &pem::Block, label: &str) -> Result<T, Error> {
+    T::from_pem_slice(block.text_as(label).as_bytes()).map_err(|error| {
+        invalid_file(path, format!("the PEM block in line {}: {error}", block.line))
+    })
+}
+
+/// Reads the certificates of a PEM file, of which there is at least one.
+pub(super) fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+    /// The ends of the labels of blocks that cannot contain a certificate.
+    const OTHERS: [&str; 4] = ["KEY", "PARAMETERS", "CRL", "REQUEST"];
+    let mut found = Vec::new();
+    for block in blocks(path)? {
+        let pem::Block { label, line, .. } = &block;
+        // OpenSSL also writes `TRUSTED CERTIFICATE` and `X509 CERTIFICATE`.
+        if label.ends_with("CERTIFICATE") {
+            found.push(decode(path, &block, "CERTIFICATE")?);
+        } else if !OTHERS.iter().any(|end| label.ends_with(end)) {
+            let why = format!("line {line} begins a block of type {label:?}, not a certificate");
+            return Err(invalid_file(path, why));
+        }
+    }
     if found.is_empty() {
         Err(invalid_file(path, "tls: failed to find any PEM data in certificate input"))
     } else {
@@ -132,7 +145,7 @@ pub fn bundle_validity(path: &Path, own: Option<&Path>) -> Option<Validity> {
     Some(Validity { period_s: start_s..last.period_s.end, ..last })
 }
 
-fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<Certificate<'a>> {
+pub(super) fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<Certificate<'a>> {
     all.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
 }
 
@@ -147,12 +160,7 @@ pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
     let mut roots = Roots::default();
     match path {
         Some(path) => {
-            // etcd ignores the PEM labels in this file, so also accept these two, which OpenSSL
-            // writes.
-            let pem = String::from_utf8_lossy(&read(path)?)
-                .replace(" TRUSTED CERTIFICATE-----", " CERTIFICATE-----")
-                .replace(" X509 CERTIFICATE-----", " CERTIFICATE-----");
-            for certificate in certificates(path, pem.as_bytes())? {
+            for certificate in chain(path)? {
                 roots
                     .add(certificate)
                     .map_err(|error| invalid_file(path, format!("x509: {error}")))?;
@@ -197,11 +205,22 @@ impl Revoked {
 /// Reads one CRL in DER, or any number in PEM.
 fn revoked_serials(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
     let bytes = read(path)?;
-    let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
-        .collect::<Result<_, _>>()
-        .map_err(|error| invalid_file(path, error))?;
-    if lists.is_empty() {
+    let mut lists: Vec<CertificateRevocationListDer<'_>> = Vec::new();
+    if CertificateRevocationList::from_der(&bytes)
+        .is_ok_and(|(rest, _)| rest.trim_ascii().is_empty())
+    {
         lists.push(bytes.into());
+    } else {
+        let malformed = |why: &str| invalid_file(path, format!("x509: malformed crl: {why}"));
+        let blocks = pem::blocks(&bytes).map_err(|error| {
+            malformed(&format!("it is neither one list in DER, nor PEM ({error})"))
+        })?;
+        for block in blocks.iter().filter(|block| block.label.ends_with("CRL")) {
+            lists.push(decode(path, block, "X509 CRL")?);
+        }
+        if lists.is_empty() {
+            return Err(malformed("the file has no list"));
+        }
     }
     let mut serials = HashSet::new();
     for list in &lists {

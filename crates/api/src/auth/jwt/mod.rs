@@ -8,7 +8,7 @@
 //!
 //! This file implements the format. The cryptography comes from a library.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
@@ -167,7 +167,8 @@ impl Jwt {
             source,
         };
         let signer = match private {
-            Some((path, pem)) => {
+            Some((path, file)) => {
+                let pem = normalized(path, &file)?;
                 let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|it| no_key(path, it))?;
                 Some(family.signer(&key).map_err(|it| rejected(path, it))?)
             }
@@ -175,7 +176,8 @@ impl Jwt {
         };
         let own = signer.as_ref().and_then(Signer::public_key);
         let given = match public {
-            Some((path, pem)) => {
+            Some((path, file)) => {
+                let pem = normalized(path, &file)?;
                 let der = public_key(&pem).ok_or_else(|| no_key(path, pem::Error::NoItemsFound))?;
                 Some(ParsedPublicKey::new(verification, &der).map_err(|it| rejected(path, it))?)
             }
@@ -258,6 +260,12 @@ impl Jwt {
         }
         Some(Claims { principal: Principal { user: user.into(), revision }, binding, left })
     }
+}
+
+fn normalized(path: &Path, file: &[u8]) -> Result<Vec<u8>, Error> {
+    let text = cored_net::tls::pem::normalized(file);
+    text.map(String::into_bytes)
+        .map_err(|error| Error::File { path: path.to_owned(), source: io::Error::other(error) })
 }
 
 /// Extracts the public key from a PEM file. Like etcd, accepts PKIX, PKCS #1 or a certificate.
