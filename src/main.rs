@@ -71,6 +71,10 @@ fn run() -> ExitCode {
     let lossy = |text: OsString| text.to_string_lossy().into_owned();
     let arguments: Vec<String> = std::env::args_os().skip(1).map(lossy).collect();
     if arguments.first().is_some_and(|first| Tool::has_subcommand(first)) {
+        if let Some(argument) = arguments.iter().find(|it| it.contains(char::is_control)) {
+            print_stderr(&format!("cored: {argument:?} has a control character\n"));
+            return ExitCode::from(USAGE);
+        }
         return Tool::parse().run();
     }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));

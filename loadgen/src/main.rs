@@ -96,6 +96,7 @@ impl Error {
 
 /// Prints a line on stderr, also with --quiet.
 fn say(message: impl Display) {
+    let message = cored_config::escape::lines(&message.to_string());
     // `eprintln!` would panic once the terminal is gone, before the keys are removed.
     drop(writeln!(io::stderr(), "cored-loadgen: {message}"));
 }

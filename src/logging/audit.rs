@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime};
 
 use cored_api::admission::audit::{AuditLog, Priority};
 use cored_conditions::{Finding, Kind, of_member};
-use cored_config::{Config, Rotation};
+use cored_config::{Config, Rotation, escape};
 use cored_store::tenants::Meter;
 
 use super::output::{self, Output, append_to};
@@ -88,10 +88,11 @@ pub fn open(config: &Config) -> io::Result<Option<Arc<AuditLog>>> {
     let rates = Mutex::new(Rates::default());
     let started = Instant::now();
     let write = move |line: &str, priority, owner: Option<&Arc<str>>| {
+        let line = escape::json(line);
         let now_ns = started.elapsed().as_nanos() as u64;
         let mut rates = rates.lock().unwrap_or_else(PoisonError::into_inner);
         if rates.admit(line.len(), priority, owner, now_ns) {
-            output.add(line, priority == Priority::Admin)
+            output.add(&line, priority == Priority::Admin)
         } else {
             output.count_dropped()
         }

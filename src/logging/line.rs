@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use cored_config::escape;
 use cored_os::timestamp;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
@@ -56,12 +57,14 @@ impl Line {
         format!("{}\0{member}", self.message)
     }
 
+    /// One line, with its line feed. The message and the fields may have any text from a client.
     pub fn text(&self, form: Format) -> String {
-        match form {
-            Format::Json => self.json(),
-            Format::Console => self.console(),
-            Format::Plain => self.plain(),
-        }
+        let line = match form {
+            Format::Json => escape::json(&self.json()),
+            Format::Console => escape::json(&self.console()),
+            Format::Plain => escape::one_line(&self.plain()),
+        };
+        line + "\n"
     }
 
     fn json(&self) -> String {
@@ -71,7 +74,7 @@ impl Line {
         line.insert("caller".into(), self.caller.as_str().into());
         line.insert("msg".into(), self.message.as_str().into());
         line.extend(self.fields.iter().map(|(key, value)| (key.clone(), value.clone())));
-        format!("{}\n", Value::Object(line))
+        Value::Object(line).to_string()
     }
 
     fn console(&self) -> String {
@@ -84,7 +87,6 @@ impl Line {
                 fields.map(|(key, value)| format!("{}: {value}", Value::from(key.as_str())));
             line.push_str(&format!("\t{{{}}}", fields.collect::<Vec<_>>().join(", ")));
         }
-        line.push('\n');
         line
     }
 
@@ -98,13 +100,12 @@ impl Line {
         if !self.fields.is_empty() {
             line.push_str(&format!(" ({})", fields.collect::<Vec<_>>().join(", ")));
         }
-        line.push('\n');
         line
     }
 
     /// The message on a single line.
     fn message(&self) -> String {
-        self.message.replace(['\n', '\r', '\t'], " ")
+        escape::one_line(&self.message.replace(['\n', '\r', '\t'], " "))
     }
 
     fn level(&self) -> &'static str {
@@ -160,20 +161,31 @@ mod tests {
         fields.insert("data-dir".into(), "/a \"b\"".into());
         fields.insert("cores".into(), 2.into());
         assert_eq!(
-            line("hello\nyou", &fields).json(),
+            line("hello\nyou", &fields).text(Format::Json),
             "{\"level\":\"info\",\"ts\":\"2026-11-24T15:27:49.136753Z\",\
              \"caller\":\"cores/mod.rs:7\",\"msg\":\"hello\\nyou\",\
              \"data-dir\":\"/a \\\"b\\\"\",\"cores\":2}\n"
         );
         assert_eq!(
-            line("hello\nyou", &fields).console(),
+            line("hello\nyou", &fields).text(Format::Console),
             "2026-11-24T15:27:49.136753Z\tinfo\tcores/mod.rs:7\thello you\t\
              {\"data-dir\": \"/a \\\"b\\\"\", \"cores\": 2}\n"
         );
         assert_eq!(
-            line("hello\nyou", &fields).plain(),
+            line("hello\nyou", &fields).text(Format::Plain),
             "info: hello you (data-dir: /a \"b\", cores: 2)\n"
         );
+    }
+
+    #[test]
+    fn no_format_passes_on_a_control_character() {
+        let text = "a\x1b[2J\n\r\x7f\u{9b}\u{202e}";
+        let fields = Map::from_iter([("user".to_owned(), text.into())]);
+        for form in [Format::Json, Format::Console, Format::Plain] {
+            let line = line(text, &fields).text(form);
+            let line = line.strip_suffix('\n').expect("a line feed");
+            assert!(line.chars().all(|c| matches!(c, '\t' | ' '..='~')), "{line:?}");
+        }
     }
 
     #[test]

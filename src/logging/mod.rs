@@ -27,7 +27,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cored_config::{LogConfig, LogFormat, Rotation};
+use cored_config::{LogConfig, LogFormat, Rotation, escape};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
@@ -51,10 +51,12 @@ pub fn start(config: &LogConfig) -> io::Result<()> {
     LOG.set(log).map_err(|_| io::ErrorKind::AlreadyExists.into())
 }
 
-/// Writes `text` to standard error. Only blocks if logging has not been set up.
+/// Writes `text` to standard error, with control characters escaped. Only blocks if logging has not been
+/// set up.
 pub fn print_stderr(text: &str) {
+    let text = escape::lines(text);
     match LOG.get() {
-        Some(log) => log.stderr.add(text, true),
+        Some(log) => log.stderr.add(&text, true),
         // Standard error may be closed.
         None => drop(io::stderr().write_all(text.as_bytes())),
     }

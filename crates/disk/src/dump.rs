@@ -81,7 +81,7 @@ struct Dump<W: Write> {
 impl<W: Write> Dump<W> {
     fn line(&mut self, line: fmt::Arguments<'_>) {
         // Standard output may be closed.
-        let _ = writeln!(self.out, "{line}");
+        let _ = writeln!(self.out, "{}", cored_config::escape::one_line(&line.to_string()));
     }
 
     /// Prints and records a failure in one part of the dump.
