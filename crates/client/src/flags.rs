@@ -26,6 +26,16 @@ pub enum FlagError {
     Lookup(String),
 }
 
+impl FlagError {
+    /// The error for a path or a name with a control character.
+    pub fn control_character(text: &str) -> FlagError {
+        FlagError::Invalid(format!(
+            "{text:?} has a control character. If it comes from a file with CRLF line endings, \
+             convert that file"
+        ))
+    }
+}
+
 /// The endpoints, certificates and credentials.
 #[derive(Args, Clone, Debug)]
 pub struct ConnectionFlags {
@@ -109,6 +119,11 @@ impl ConnectionFlags {
             server_name: if insecure { None } else { domain },
         };
         let user = self.user.clone().or_else(|| variable("user"));
+        if let Some(name) = user.as_deref().and_then(|user| user.split(':').next())
+            && name.contains(char::is_control)
+        {
+            return Err(FlagError::control_character(name).into());
+        }
         let password = self.password.clone().or_else(|| variable("password"));
         let token = self.auth_jwt_token.clone().or_else(|| variable("auth-jwt-token"));
         Ok(Settings {
@@ -247,11 +262,15 @@ pub fn given<T>(
 }
 
 fn path(given: &Option<OsString>, flag: &str) -> Result<Option<PathBuf>, FlagError> {
-    match given {
-        Some(path) if path.is_empty() => {
-            Err(FlagError::Invalid(format!("empty string is passed to --{flag} option")))
-        }
-        Some(path) => Ok(Some(path.into())),
-        None => Ok(variable(flag).map(PathBuf::from)),
+    let Some(path) = given.clone().or_else(|| variable(flag).map(OsString::from)) else {
+        return Ok(None);
+    };
+    let text = path.to_string_lossy();
+    if text.is_empty() {
+        return Err(FlagError::Invalid(format!("empty string is passed to --{flag} option")));
     }
+    if text.contains(char::is_control) {
+        return Err(FlagError::control_character(&text));
+    }
+    Ok(Some(path.into()))
 }

@@ -1,11 +1,14 @@
 //! Reports invalid command lines in etcdctl's wording. That is also why commands take their
 //! positional arguments as a list of `words`, and count them themselves.
 
+use std::any::TypeId;
+use std::ffi::OsString;
 use std::path::Path;
 
-use clap::Args;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Arg, ArgMatches, Args, Command};
 
+use crate::client::flags::FlagError;
 use crate::failure::{Code, Failure};
 use crate::go;
 
@@ -41,6 +44,49 @@ impl Name {
 pub struct NoArguments {
     #[arg(hide = true)]
     pub words: Vec<String>,
+}
+
+/// These commands must be able to name a user, a role or a member that another client has created.
+const FOR_ANY_NAME: [&str; 5] = ["delete", "get", "remove", "replace", "revoke-role"];
+
+/// Fails if a path or a name has a control character. The carriage return from a script with CRLF line
+/// endings would otherwise name another file or user, which looks the same.
+pub fn reject_control_characters(command: &Command, matches: &ArgMatches) -> Result<(), Failure> {
+    for argument in command.get_arguments() {
+        let values = matches.try_get_raw(argument.get_id().as_str()).ok().flatten();
+        for value in values.into_iter().flatten() {
+            let value = value.to_string_lossy();
+            let name = path_or_name(argument, &value);
+            if name.contains(char::is_control) {
+                return Err(FlagError::control_character(name).into());
+            }
+        }
+    }
+    if let Some((name, matches)) = matches.subcommand()
+        && !FOR_ANY_NAME.contains(&name)
+        && let Some(command) = command.find_subcommand(name)
+    {
+        return reject_control_characters(command, matches);
+    }
+    Ok(())
+}
+
+/// The part of `value` that is neither a key, a value nor a secret, which may all have any bytes.
+fn path_or_name<'a>(argument: &Arg, value: &'a str) -> &'a str {
+    let id = argument.get_id().as_str();
+    let form = argument.get_value_names().and_then(<[_]>::first).map_or("", |it| it.as_str());
+    let is_bytes = argument.get_value_parser().type_id() == TypeId::of::<OsString>();
+    let is_key = id.ends_with("prefix") || form.contains(" KEY");
+    let is_secret = id.ends_with("password") || id == "auth_jwt_token";
+    if is_bytes || is_key || is_secret {
+        ""
+    } else if form.ends_with("[:PASSWORD]") {
+        value.split_once(':').map_or(value, |(name, _)| name)
+    } else if id == "endpoints" {
+        value.trim()
+    } else {
+        value
+    }
 }
 
 /// Translates one of clap's errors.

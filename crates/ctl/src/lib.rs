@@ -27,6 +27,15 @@
 //! terminal, process  password prompts; signals and child processes
 //! ```
 
+/// Takes the place of the standard macro in all modules, because a message may quote a server, a file or
+/// another client. It escapes control characters.
+macro_rules! eprintln {
+    () => { std::eprintln!() };
+    ($($message:tt)+) => {
+        std::eprintln!("{}", cored_config::escape::lines(&format!($($message)+)))
+    };
+}
+
 mod failure;
 mod file;
 
@@ -164,6 +173,25 @@ enum Command {
     Version,
 }
 
+impl Command {
+    /// Whether etcdctl lacks this command, so that no script relies on the bytes of its text.
+    fn prints_for_people(&self) -> bool {
+        matches!(
+            self,
+            Command::Archive(_)
+                | Command::Cluster(_)
+                | Command::Follow(_)
+                | Command::Hot(_)
+                | Command::Limit(_)
+                | Command::Recover(_)
+                | Command::Report(_)
+                | Command::Slow(_)
+                | Command::Space(_)
+                | Command::Status(_)
+        )
+    }
+}
+
 pub fn main() -> ExitCode {
     let name = Name::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -185,7 +213,7 @@ pub fn main() -> ExitCode {
     };
     let text = failure.to_string();
     if !text.is_empty() {
-        eprintln!("Error: {}", readable::plain(&text));
+        eprintln!("Error: {text}");
     }
     if let Some(advice) = failure.advice()
         && name == Name::Coredctl
@@ -219,6 +247,9 @@ async fn run(name: Name) -> Outcome {
             | Command::Hot(_)
             | Command::Slow(_)
     );
+    if command.prints_for_people() {
+        context.out.escape_always();
+    }
     let out = context.out.clone();
     let done = execute(command, context, name).await;
     // Flush even on failure, so that earlier output is not lost.
@@ -233,7 +264,10 @@ fn parse(name: Name) -> Result<Option<CommandLine>, Failure> {
     if std::env::args_os().any(|word| word.as_encoded_bytes().contains(&b'=')) {
         command = flags::with_values(command);
     }
-    let parsed = command.try_get_matches();
+    let parsed = command.try_get_matches_from_mut(std::env::args_os());
+    if let Ok(matches) = &parsed {
+        args::reject_control_characters(&command, matches)?;
+    }
     match parsed.and_then(|matches| CommandLine::from_arg_matches(&matches)) {
         Ok(line) => Ok(Some(line)),
         Err(error) => match error.kind() {

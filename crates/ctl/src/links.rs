@@ -84,7 +84,7 @@ impl<'a> Links<'a> {
     fn name(&self, id: &str) -> String {
         let member =
             self.members.iter().find(|it| format!("{:x}", it.id) == id && !it.name.is_empty());
-        member.map_or(id, |member| &member.name).to_owned()
+        cored_config::escape::one_line(member.map_or(id, |member| &member.name))
     }
 
     fn names<'i>(&self, ids: impl IntoIterator<Item = &'i str>) -> String {

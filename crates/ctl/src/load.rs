@@ -7,6 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
+use cored_config::escape;
 use cored_os::timestamp;
 use serde_json::{Value, json};
 
@@ -144,11 +145,11 @@ pub fn waits(request: &Value) -> Vec<(&str, f64)> {
 }
 
 fn slow_row(request: &Value) -> Vec<String> {
-    let text = |name: &str| readable::one_line(request[name].as_str().unwrap_or_default());
+    let text = |name: &str| escape::one_line(request[name].as_str().unwrap_or_default());
     let mut places: Vec<String> =
         waits(request).iter().map(|(cause, ms)| format!("{cause} {}", time(*ms))).collect();
     if let Some(error) = request["error"].as_str() {
-        places.push(readable::one_line(error));
+        places.push(escape::one_line(error));
     }
     let moment = timestamp(request["time_ms"].as_u64().unwrap_or(0).saturating_mul(1000));
     let bytes = number(&request["request_bytes"]).max(number(&request["answer_bytes"]));

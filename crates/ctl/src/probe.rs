@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use cored_config::escape;
 use cored_follow::all;
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use serde_json::Value;
@@ -37,9 +38,9 @@ pub fn describe(seen: &[ProbeResult]) -> String {
     seen.iter().map(ProbeResult::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// A member's name, or its ID if it has not started yet.
+/// A member's name on one line, or its ID if it has not started yet.
 pub fn label(member: &Member) -> String {
-    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
+    if member.name.is_empty() { format!("{:x}", member.id) } else { escape::one_line(&member.name) }
 }
 
 /// Fetches the body of `path`, or `None` on any failure.

@@ -13,7 +13,7 @@ use serde_json::Value;
 use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline};
 
 use crate::event::is_delete;
-use crate::go;
+use crate::go::{self, is_printable};
 
 /// Unchanged lines of context around a change.
 const CONTEXT_LINES: usize = 2;
@@ -129,30 +129,6 @@ pub fn indented(text: &str) -> String {
     text.split('\n').map(|line| format!("  {line}\n")).collect()
 }
 
-/// False for control characters and for invisible ones, such as those that reverse the text.
-fn is_printable(c: char) -> bool {
-    if c.is_ascii() { !c.is_control() } else { go::quoted(c.to_string()).contains(c) }
-}
-
-/// Escapes unprintable characters other than line feeds and tabs, in Go's syntax.
-pub fn plain(text: &str) -> String {
-    let mut plain = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '\n' | '\t' => plain.push(c),
-            c if is_printable(c) => plain.push(c),
-            c if c.is_control() => plain += &format!("\\x{:02x}", u32::from(c)),
-            c => plain += go::quoted(c.to_string()).trim_matches('"'),
-        }
-    }
-    plain
-}
-
-/// Like [`plain`], for text that must stay on its line.
-pub fn one_line(text: &str) -> String {
-    plain(text).replace('\n', "\\n").replace('\t', "\\t")
-}
-
 /// Formats an event as a headline and a diff.
 pub fn change(event: &Event) -> String {
     let new = event.kv.clone().unwrap_or_default();
@@ -243,17 +219,8 @@ mod tests {
         assert_eq!(readable(b"a\r\x1b[31m"), r#""a\r\x1b[31m" (7 bytes)"#);
         assert_eq!(readable("[\"\u{202e}\"]".as_bytes()), r#""[\"\u202e\"]" (7 bytes)"#);
         assert_eq!(readable(b"ff00 (2 bytes)"), r#""ff00 (2 bytes)" (14 bytes)"#);
-        assert_eq!(one_line("a\n\u{2028}\u{202e}b"), r"a\n\u2028\u202eb");
         let kv = KeyValue { key: "a".into(), value: "1\nDELETE\nb".into(), ..<_>::default() };
         assert!(pair(&kv, false).ends_with("\n  1\n  DELETE\n  b\n"));
-    }
-
-    #[test]
-    fn control_characters_are_escaped() {
-        assert_eq!(
-            plain("ann\x1b]0;x\x07\r\u{9b}2J\n\té\n"),
-            "ann\\x1b]0;x\\x07\\x0d\\x9b2J\n\té\n"
-        );
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
+use cored_config::escape;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use crate::failure::{Code, Failure};
@@ -26,7 +27,7 @@ pub fn prompt_secret(prompt: &str) -> Result<String, Failure> {
 /// Asks a question. Only `y` or `yes` on the next line of stdin confirms it. `None` if stdin is not a
 /// terminal and has no more input.
 pub fn ask(question: &str) -> Result<Option<bool>, Failure> {
-    eprint!("{question} [y/N] ");
+    eprint!("{} [y/N] ", escape::lines(question));
     let mut line = String::new();
     if io::stdin().lock().read_line(&mut line)? == 0 && !io::stdin().is_terminal() {
         eprintln!();

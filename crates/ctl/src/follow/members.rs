@@ -40,8 +40,7 @@ impl Members {
         let mut members = Members { reached: Vec::new(), silent: Vec::new() };
         let cluster = client.pin().get();
         for listed in listed {
-            let name =
-                if listed.name.is_empty() { format!("{:x}", listed.id) } else { listed.name };
+            let name = crate::probe::label(&listed);
             let found = responses.iter().position(|(_, (status, member))| {
                 let id = status.as_ref().ok().and_then(|it| it.header).map(|it| it.member_id);
                 id == Some(listed.id) && !cluster.contradicts(member.pin().get())

@@ -9,6 +9,7 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, IsTerminal as _, Stdout, Write as _};
 use std::rc::Rc;
 
+use cored_config::escape;
 use cored_proto::etcdserverpb::{RangeResponse, ResponseHeader};
 use cored_proto::mvccpb::KeyValue;
 use serde_json::Value;
@@ -42,7 +43,8 @@ pub struct Printer {
     value_only: bool,
     /// Whether JSON has only the fields that etcdctl 3.7 knows.
     pub is_etcdctl: bool,
-    /// Stdout is a terminal, so control characters in untrusted text must be escaped.
+    is_on_terminal: bool,
+    /// Whether a person reads the output, so that control characters must be escaped.
     escapes_controls: bool,
     out: Rc<RefCell<BufWriter<Stdout>>>,
 }
@@ -50,10 +52,22 @@ pub struct Printer {
 impl Printer {
     /// With `hex`, bytes and IDs are printed in hexadecimal.
     pub fn new(format: Format, hex: bool) -> Printer {
-        let escapes_controls = io::stdout().is_terminal();
+        let is_on_terminal = io::stdout().is_terminal();
         let out = BufWriter::with_capacity(1 << 16, io::stdout());
-        let out = Rc::new(RefCell::new(out));
-        Printer { format, hex, value_only: false, is_etcdctl: false, escapes_controls, out }
+        Printer {
+            format,
+            hex,
+            value_only: false,
+            is_etcdctl: false,
+            is_on_terminal,
+            escapes_controls: is_on_terminal,
+            out: Rc::new(RefCell::new(out)),
+        }
+    }
+
+    /// Escapes control characters also in a pipe or a file, whose content reaches a terminal later.
+    pub fn escape_always(&mut self) {
+        self.escapes_controls = true;
     }
 
     /// The output format, with `Terminal` reported as `Simple` because most commands treat them
@@ -99,10 +113,10 @@ impl Printer {
         self.line(format_args!("\"{name}\" : {value}"))
     }
 
-    /// Prints text, escaping control characters on a terminal.
+    /// Prints text, escaping control characters if a person reads it.
     pub fn text(&self, text: &[u8]) -> Outcome {
         if self.escapes_controls {
-            self.bytes(readable::plain(&String::from_utf8_lossy(text)).as_bytes())
+            self.bytes(escape::lines(&String::from_utf8_lossy(text)).as_bytes())
         } else {
             self.bytes(text)
         }
@@ -110,12 +124,12 @@ impl Printer {
 
     /// Formats a key or a name. On a terminal, it is quoted unless it is one plain word.
     pub fn word(&self, word: &[u8]) -> Vec<u8> {
-        if self.escapes_controls { readable::word(word).into_bytes() } else { word.to_vec() }
+        if self.is_on_terminal { readable::word(word).into_bytes() } else { word.to_vec() }
     }
 
     /// Like [`Printer::word`], for text.
     pub fn name(&self, name: &str) -> String {
-        if self.escapes_controls { readable::word(name.as_bytes()) } else { name.to_owned() }
+        if self.is_on_terminal { readable::word(name.as_bytes()) } else { name.to_owned() }
     }
 
     /// Prints keys with spaces between them.
@@ -160,19 +174,32 @@ impl Printer {
     }
 
     pub fn json(&self, value: &Value) -> Outcome {
-        let text = json::text(value);
+        let mut text = json::text(value);
+        if self.escapes_controls {
+            text = escape::json(&text);
+        }
         self.line(if self.is_etcdctl { json::without_leader_ids(&text) } else { text })
     }
 
     pub fn table(&self, names: &[&str], rows: &[Vec<String>]) -> Outcome {
-        self.text(table(names, rows).as_bytes())
+        let rows: Vec<_> = rows.iter().map(|row| self.cells(row)).collect();
+        self.text(table(names, &rows).as_bytes())
+    }
+
+    /// Keeps each cell on its line, if a person reads it.
+    fn cells(&self, row: &[String]) -> Vec<String> {
+        if self.escapes_controls {
+            row.iter().map(|cell| escape::one_line(cell)).collect()
+        } else {
+            row.to_vec()
+        }
     }
 
     /// Prints a table in the `table` format, and otherwise one comma-separated line per row.
     pub fn rows(&self, names: &[&str], rows: &[Vec<String>]) -> Outcome {
         match self.format {
             Format::Table => self.table(names, rows),
-            _ => self.lines(rows.iter().map(|row| row.join(", "))),
+            _ => self.lines(rows.iter().map(|row| self.cells(row).join(", "))),
         }
     }
 
@@ -210,7 +237,12 @@ impl Printer {
                 let hex: String = bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect();
                 return self.line(hex);
             }
-            self.bytes(bytes)?;
+            // Scripts also run etcdctl on a terminal, as `kubectl exec -t` does.
+            if self.is_etcdctl {
+                self.bytes(bytes)?
+            } else {
+                self.text(bytes)?
+            }
             self.bytes(b"\n")
         };
         if !self.value_only {
@@ -258,10 +290,18 @@ mod tests {
 
     #[test]
     fn keys_and_names_are_quoted_only_on_a_terminal() {
-        for (escapes_controls, shown) in [(true, r#""a\nb c""#), (false, "a\nb c")] {
-            let out = Printer { escapes_controls, ..Printer::new(Format::Simple, false) };
+        for (is_on_terminal, shown) in [(true, r#""a\nb c""#), (false, "a\nb c")] {
+            let out = Printer { is_on_terminal, ..Printer::new(Format::Simple, false) };
             assert_eq!(out.word(b"a\nb c"), shown.as_bytes());
             assert_eq!(out.name("a\nb c"), shown);
+        }
+    }
+
+    #[test]
+    fn a_cell_stays_on_its_line_unless_a_program_reads_it() {
+        for (escapes_controls, shown) in [(true, r"a\nb"), (false, "a\nb")] {
+            let out = Printer { escapes_controls, ..Printer::new(Format::Simple, false) };
+            assert_eq!(out.cells(&["a\nb".to_owned()]), [shown]);
         }
     }
 }

@@ -14,6 +14,7 @@ use cored_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, Status
 use futures_lite::future::zip;
 use serde_json::Value;
 
+use super::redact;
 use super::verdict::{Condition, Facts};
 use crate::client::{Client, Response as _};
 use crate::links::Links;
@@ -267,7 +268,7 @@ impl MemberReport {
         let now = Sample::parse(&page);
         self.facts.samples = Some((before.unwrap_or_else(|| now.clone()), now));
         self.pages.retain(|(name, _)| *name != "metrics.txt");
-        self.pages.push(("metrics.txt", page));
+        self.pages.push(("metrics.txt", redact::metrics(&page)));
     }
 
     async fn fetch_details(&mut self, client: &Client, depth: Depth) {
@@ -303,8 +304,7 @@ impl MemberReport {
         // Only cored serves this, and only to root.
         if let Ok(mut page) = client.json(&format!("/debug/slow?limit={SLOW_MAX}")).await {
             for request in page["requests"].as_array_mut().into_iter().flatten() {
-                request["key"] = "".into();
-                request["range_end"] = "".into();
+                redact::slow_request(request);
                 request["member"] = self.facts.name.as_str().into();
                 self.slow.push(request.take());
             }

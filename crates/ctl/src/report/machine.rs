@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cored_config::without_secrets;
-use serde_json::Value;
 
+use super::redact;
 use crate::failure::Failure;
 
 /// Size of the log tail to include.
@@ -17,9 +17,6 @@ const LOG_LINES: &str = "5000";
 
 /// Maximum bytes read from each system file.
 const STATE_BYTES: u64 = 64 << 10;
-
-/// The log field that contains a request's keys.
-const KEYS: &str = "request content";
 
 pub fn seconds() -> u64 {
     cored_os::unix_ms() / 1000
@@ -63,7 +60,7 @@ fn output(executable: &str, arguments: &[&str]) -> String {
     done.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default()
 }
 
-/// Returns the name and tail of each log, with request keys redacted. The logs are those of local
+/// Returns the name and tail of each log, without keys and users. The logs are those of local
 /// processes whose command line, as redacted by [`without_secrets`], is in `command_lines`, and the
 /// files in `more`. Fails if a file in `more` cannot be read.
 pub fn logs(
@@ -85,7 +82,7 @@ pub fn logs(
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         logs.push((name, read_tail(path).map_err(Failure::file(path))?));
     }
-    Ok(logs.into_iter().map(|(name, log)| (name, without_keys(&log))).collect())
+    Ok(logs.into_iter().map(|(name, log)| (name, redact::log(&log))).collect())
 }
 
 /// Finds a process's log: the file named by its flags, its stderr if that is a file, or the systemd
@@ -121,23 +118,6 @@ fn read_tail(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&end).into_owned())
 }
 
-/// Redacts the keys of slow requests, in both log formats.
-fn without_keys(log: &str) -> String {
-    let mut text = String::with_capacity(log.len());
-    for line in log.lines() {
-        match (line.split_once(KEYS), serde_json::from_str::<Value>(line)) {
-            (Some(_), Ok(mut fields)) if fields[KEYS].is_string() => {
-                fields[KEYS] = "…".into();
-                text += &fields.to_string();
-            }
-            (Some((before, _)), _) => text.extend([before, KEYS, " …"]),
-            (None, _) => text += line,
-        }
-        text.push('\n');
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -148,19 +128,6 @@ mod tests {
         let key = "secret".repeat(LOG_BYTES as usize / 4);
         fs::write(&file, format!("request content: {key}\nnext\n")).expect("written");
         assert_eq!(read_tail(file.path()).expect("read"), "next\n");
-    }
-
-    #[test]
-    fn request_keys_are_redacted_from_logs() {
-        let log = r#"{"msg":"request stats","request content":"key:\"secret\" ","took":"1s"}
-12:00 warn request stats {"took": "1s", "request content": "key:\"secret\" "}
-{"msg":"ready"}
-"#;
-        let expected = r#"{"msg":"request stats","request content":"…","took":"1s"}
-12:00 warn request stats {"took": "1s", "request content …
-{"msg":"ready"}
-"#;
-        assert_eq!(without_keys(log), expected);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! connections  merges the reports of failed connections
 //! status       shows them on one screen, without an archive
 //! machine      this machine's state, and the log tails of its members
+//! redact       removes keys and users
 //! archive      writes the .tar.gz file
 //! ```
 
@@ -14,12 +15,14 @@ mod archive;
 mod collect;
 mod connections;
 mod machine;
+mod redact;
 pub mod status;
 mod verdict;
 
 use std::path::PathBuf;
 
 use clap::Args;
+use cored_config::escape;
 use serde_json::Value;
 
 use crate::failure::Failure;
@@ -34,7 +37,8 @@ use verdict::{Facts, Verdict, verdict};
 ///
 /// The first page summarizes any problems. The archive contains versions, flags, health, metrics,
 /// slow requests, this machine's state, and recent logs of the members running on it. It includes
-/// names, addresses and paths, but no keys, values or passwords. The exit code is 1 if writes fail.
+/// the members' names, addresses and paths, but no keys, prefixes, values, users or passwords. The
+/// exit code is 1 if writes fail.
 #[derive(Args, Debug)]
 pub struct Report {
     /// The file to write [default: cored-report-TIME.tar.gz].
@@ -55,17 +59,17 @@ impl Report {
         let FirstPage { summary, text: first, do_writes_fail } = first_page(&time, &cluster);
         let directory = format!("cored-report-{}", time.replace([' ', ':'], "-"));
         let mut archive = Archive::new(&directory);
-        archive.add("report.txt", first.as_bytes());
+        archive.add("report.txt", &first);
         for MemberReport { facts, pages, .. } in found {
             for (name, page) in pages {
-                archive.add(&format!("{}/{name}", facts.name), page.as_bytes());
+                archive.add(&format!("{}/{name}", facts.name), page);
             }
         }
-        archive.add("this-machine.txt", machine::state().as_bytes());
+        archive.add("this-machine.txt", &machine::state());
         let command_lines: Vec<&[String]> =
             found.iter().map(|found| &found.command_line[..]).collect();
         for (name, log) in machine::logs(&command_lines, &self.log)? {
-            archive.add(&format!("logs/{name}"), log.as_bytes());
+            archive.add(&format!("logs/{name}"), &log);
         }
         let path = self.file.unwrap_or_else(|| format!("{directory}.tar.gz").into());
         archive.write(&path).map_err(Failure::file(&path))?;
@@ -95,7 +99,8 @@ fn first_page(time: &str, cluster: &ClusterReport) -> FirstPage {
     let links = links(&facts, members);
     let Verdict { lines, do_writes_fail } =
         verdict(&facts, failed_endpoints, &links, &slow, machine::seconds());
-    let mut text = lines.iter().map(|line| format!("- {line}")).collect::<Vec<_>>().join("\n");
+    let item = |line: &String| format!("- {}", escape::one_line(line));
+    let mut text = lines.iter().map(item).collect::<Vec<_>>().join("\n");
     let summary = format!("{text}\n\n{}", links.table());
     text += &format!("\n\n{time} UTC, coredctl {}\n\nMembers\n", env!("CARGO_PKG_VERSION"));
     text += &links.table();
