@@ -1,11 +1,12 @@
 //! The pages that describe a running member.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use cored_api::request_queue::RequestQueue;
 use cored_metrics::{Facts, LimitUse, Process, StorageUse};
-use cored_store::tenants::{self, Limit};
+use cored_store::tenants::{self, Kind, Limit};
 
 use super::conditions;
 use crate::memory::allocator;
@@ -26,7 +27,7 @@ pub(crate) fn metrics(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn
             auth_revision: queue.auth().map_or(0, |auth| auth.revision()),
             features: shared.config.features.clone(),
             quota_bytes: shared.order.usage().quota_bytes(),
-            limits: queue.tenants().report().iter().map(limit_use).collect(),
+            limits: limits(&shared, &queue),
             extensive: shared.config.metrics_extensive,
             io: shared.io.names(),
             standby: match &shared.source {
@@ -68,14 +69,46 @@ fn storage_use(shared: &Shared) -> StorageUse {
     }
 }
 
-fn limit_use(limit: &Limit) -> LimitUse {
-    LimitUse {
-        name: tenants::name(limit.kind()),
-        subject: limit.subject.escape_ascii().to_string(),
-        max: limit.max,
-        used: limit.used,
-        rejected: limit.rejected,
+/// `/metrics` needs no credentials, so it names users and prefixes only if anyone may list them.
+fn limits(shared: &Shared, queue: &RequestQueue) -> Vec<LimitUse> {
+    let limits = queue.tenants().report();
+    let is_open = queue.auth().is_ok_and(|auth| !auth.is_enabled())
+        && !shared.config.client_tls.requires_certificate();
+    if !is_open {
+        return by_kind(&limits);
     }
+    let named = |limit: &Limit| LimitUse {
+        subject: Some(limit.subject.escape_ascii().to_string()),
+        ..unnamed(limit)
+    };
+    limits.iter().map(named).collect()
+}
+
+/// One entry for each kind, with all its rejections. Rates are summed, because their use is a counter.
+/// Of any other kind, the fullest limit is shown, which is the one that an alert is about.
+fn by_kind(limits: &[Limit]) -> Vec<LimitUse> {
+    let fullness = |max: i64, used: i64| used as f64 / max.max(1) as f64;
+    let mut kinds = BTreeMap::<Kind, LimitUse>::new();
+    for limit in limits {
+        let Some(all) = kinds.get_mut(&limit.kind()) else {
+            kinds.insert(limit.kind(), unnamed(limit));
+            continue;
+        };
+        all.rejected = all.rejected.saturating_add(limit.rejected);
+        if matches!(limit.kind(), Kind::Requests | Kind::WriteBytes) {
+            all.max = all.max.saturating_add(limit.max);
+            all.used = all.used.saturating_add(limit.used);
+        } else if fullness(limit.max, limit.used) > fullness(all.max, all.used) {
+            all.max = limit.max;
+            all.used = limit.used;
+        }
+    }
+    kinds.into_values().collect()
+}
+
+fn unnamed(limit: &Limit) -> LimitUse {
+    let Limit { max, used, rejected, .. } = *limit;
+    LimitUse { name: tenants::name(limit.kind()), subject: None, max, used, rejected }
 }
 
 /// Returns a closure that renders `/debug/vars` in Go's expvar format.
@@ -99,4 +132,26 @@ pub(crate) fn vars(shared: &Arc<Shared>) -> Box<dyn Fn() -> String> {
         });
         format!("{vars}\n")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_summed_and_the_fullest_of_other_limits_is_shown() {
+        let limits = [Kind::Requests, Kind::Keys].into_iter().flat_map(|kind| {
+            [(100, 50), (10, 9), (1000, 0)].map(|(max, used)| Limit {
+                kind: kind.into(),
+                subject: "a".into(),
+                max,
+                used,
+                rejected: 1,
+            })
+        });
+        let shown = by_kind(&limits.collect::<Vec<_>>());
+        let shown: Vec<_> =
+            shown.iter().map(|it| (it.name, it.max, it.used, it.rejected)).collect();
+        assert_eq!(shown, [("requests", 1110, 59, 3), ("keys", 10, 9, 3)]);
+    }
 }

@@ -12,8 +12,8 @@ use super::process::Process;
 pub struct LimitUse {
     /// Such as `requests`.
     pub name: &'static str,
-    /// The user or prefix.
-    pub subject: String,
+    /// The user or prefix, or `None` if it stands for all limits of this kind.
+    pub subject: Option<String>,
     pub max: i64,
     pub used: i64,
     pub rejected: i64,

@@ -21,12 +21,13 @@ use crate::common::{TIMEOUT, grpc};
 pub const KEY: &str = "secret";
 
 /// The routes that are not in the table of methods.
-const PAGES: [(&str, &str); 6] = [
+const PAGES: [(&str, &str); 7] = [
     ("GET", "/v3/kv/raw/secret"),
     ("PUT", "/v3/kv/raw/secret"),
     ("DELETE", "/v3/kv/raw/secret"),
     ("GET", "/debug/hot"),
     ("GET", "/debug/slow"),
+    ("GET", "/debug/limits"),
     ("GET", "/debug/pprof/profile?seconds=1"),
 ];
 

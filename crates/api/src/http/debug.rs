@@ -2,9 +2,10 @@
 //!
 //! - `/debug/hot`: the most requested keys, as JSON.
 //! - `/debug/slow`: the slowest requests, as JSON.
+//! - `/debug/limits`: the limits of users and prefixes, and their use on this member, as JSON.
 //! - `/debug/pprof/profile`: a CPU profile.
 //!
-//! Keys and addresses are sensitive, so these require the root role if auth is enabled.
+//! Keys, users and addresses are sensitive, so these require the root role if auth is enabled.
 
 use std::cmp::Reverse;
 use std::time::{Duration, Instant, SystemTime};
@@ -14,6 +15,7 @@ use base64::prelude::BASE64_STANDARD;
 use cored_metrics::hot_keys::{self, Rate};
 use cored_metrics::slow_requests::{self, SlowRequest};
 use cored_metrics::waits::Wait;
+use cored_store::tenants::{self, Limit};
 use serde_json::{Value, json};
 
 use crate::http::endpoints::{JSON, Page, TEXT, decoded, values};
@@ -24,6 +26,9 @@ use crate::{Api, Caller, ProfileFormat, ProfileFuture};
 const PROFILE_S: u64 = 30;
 const PROFILE_MAX_S: u64 = 300;
 
+/// The pages other than profiles.
+const POLLED: [&str; 3] = ["hot", "slow", "limits"];
+
 impl Api {
     /// Serves `/debug/<name>`. Returns `None` if there is no such endpoint.
     pub(crate) async fn debug_page(
@@ -33,12 +38,13 @@ impl Api {
         caller: &Caller,
     ) -> Option<Page> {
         let profile = if name == "pprof/profile" { self.settings.profile } else { None };
-        if profile.is_none() && !matches!(name, "hot" | "slow") {
+        if profile.is_none() && !POLLED.contains(&name) {
             return None;
         }
         let (status, body) = match self.check_operator(name, caller).await {
             Ok(()) if name == "hot" => (200, self.hot_page(query)),
             Ok(()) if name == "slow" => (200, self.slow_page(query)),
+            Ok(()) if name == "limits" => (200, self.limits_page()),
             Ok(()) => return Some(profile_page(profile?, query).await),
             Err(status) => rejection(&status),
         };
@@ -49,7 +55,7 @@ impl Api {
     /// certificates, because root may have no password.
     async fn check_operator(&self, name: &str, caller: &Caller) -> Result<(), Status> {
         // Tools poll these pages on all members, and should not have to wait for a lost quorum.
-        let is_polled = matches!(name, "hot" | "slow");
+        let is_polled = POLLED.contains(&name);
         if is_polled && self.queue.view().has_peers && self.settings.leader.id().is_none() {
             return Err(Status::NO_LEADER);
         }
@@ -75,6 +81,20 @@ impl Api {
             "keys": list(&found.keys),
             "ranges": list(&found.ranges),
         })
+    }
+
+    /// Serves `/debug/limits`. Unlike `LimitList`, it does not wait for this member to catch up.
+    fn limits_page(&self) -> Value {
+        let row = |limit: &Limit| {
+            json!({
+                "limit": tenants::name(limit.kind()),
+                "subject": limit.subject.escape_ascii().to_string(),
+                "max": limit.max,
+                "used": limit.used,
+                "rejected": limit.rejected,
+            })
+        };
+        json!({ "limits": self.queue.tenants().report().iter().map(row).collect::<Vec<_>>() })
     }
 
     /// Serves `/debug/slow`. The `since` and `until` parameters (in seconds ago) select requests

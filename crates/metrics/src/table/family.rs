@@ -257,7 +257,9 @@ impl Family<'_> {
             self.omit();
         }
         for limit in &self.facts.limits {
-            self.sample(&[("limit", limit.name), ("subject", &limit.subject)], value(limit) as f64);
+            let mut labels = vec![("limit", limit.name)];
+            labels.extend(limit.subject.as_deref().map(|subject| ("subject", subject)));
+            self.sample(&labels, value(limit) as f64);
         }
     }
 
