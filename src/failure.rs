@@ -41,6 +41,11 @@ pub enum Failure {
     Disk(#[from] cored_disk::Error),
     #[error(transparent)]
     Tls(#[from] tls::Error),
+    #[error(
+        "--peer-trusted-ca-file would restrict nobody, because no peer URL of this new cluster uses \
+         TLS. Put https:// into --listen-peer-urls and the advertised peer URLs, or remove the setting"
+    )]
+    UnusedPeerAuthority,
     /// The flags do not describe a valid cluster that contains this member.
     #[error(transparent)]
     Cluster(#[from] bootstrap::Error),
@@ -128,6 +133,7 @@ impl Failure {
         match self {
             Failure::System { .. } | Failure::Tls(_) | Failure::Token(_) | Failure::Cluster(_) => 1,
             Failure::OthersRun { .. } | Failure::Follow(_) | Failure::NoSource => 1,
+            Failure::UnusedPeerAuthority => 1,
             Failure::Uring { .. } => 10,
             Failure::Limit { .. } => 11,
             Failure::Listen { .. } => 12,

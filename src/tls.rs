@@ -12,14 +12,14 @@ use crate::failure::Failure;
 /// certificate on first startup, and verifies none.
 pub(crate) fn for_peers(config: &Config) -> Result<Tls, Failure> {
     let given = config.peer_tls.clone();
-    let tls = if given.auto && given.pair.is_none() {
+    let tls = if given.auto {
         let hosts: Vec<_> = config.listen_peer_urls.iter().map(|url| url.host.clone()).collect();
         let directory = config.data_dir.join("fixtures/peer");
         let pair = Some(tls::make_self_signed(&directory, &hosts, given.auto_years)?);
         let Tls { auto, auto_years, min, max, cipher_suites, .. } = given;
         Tls { pair, auto, auto_years, min, max, cipher_suites, ..Tls::default() }
     } else {
-        Tls { auto: false, ..given }
+        given
     };
     if config.listen_peer_urls.iter().any(Url::is_secure) {
         // Read the files now so that invalid ones fail at startup. They are re-read for each
@@ -38,6 +38,21 @@ pub(crate) fn check_certificates(config: &Config) -> Result<(), Failure> {
     }
     if config.peer_tls.pair.is_some() && config.listen_peer_urls.iter().any(Url::is_secure) {
         Server::open(for_peers(config)?)?;
+    } else if config.peer_tls.trusted_ca_file.is_some() {
+        // The member dials with these files while its cluster switches to TLS.
+        tls::member(&config.peer_tls)?;
+    }
+    Ok(())
+}
+
+/// Fails if this member would found a cluster without peer TLS, although it has a CA for peers. The flags
+/// alone cannot tell, because the members of a running cluster have the same ones while it switches to TLS.
+pub(crate) fn check_new_cluster(config: &Config) -> Result<(), Failure> {
+    let dialed = config.initial_cluster.iter().flat_map(|(_, urls)| urls);
+    let has_tls = config.listen_peer_urls.iter().chain(dialed).any(Url::is_secure);
+    let is_new = !config.joins && !config.member_dir().exists();
+    if config.peer_tls.trusted_ca_file.is_some() && !has_tls && is_new {
+        return Err(Failure::UnusedPeerAuthority);
     }
     Ok(())
 }

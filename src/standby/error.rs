@@ -1,6 +1,7 @@
-//! Why the source could not be copied.
+//! Why the source could not be copied, or must not be followed.
 
 use std::io;
+use std::path::PathBuf;
 
 use cored_client as client;
 use cored_disk::backup::{etcd, native};
@@ -32,4 +33,12 @@ pub enum Error {
          source. Stop such members, delete their data, and start them with --follow"
     )]
     NoCopy,
+    #[error(
+        "{bundle} has the CA {authority:?}, which the source does not trust. Its clients could reach \
+         the source through this member. Add that CA only after the takeover, and remove the --follow \
+         flags then"
+    )]
+    ForeignAuthority { authority: String, bundle: PathBuf },
+    #[error("a new TLS connection to the source at {endpoint} fails: {source}")]
+    Handshake { endpoint: String, source: io::Error },
 }

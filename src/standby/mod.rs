@@ -10,6 +10,7 @@
 mod connections;
 mod environment;
 mod error;
+pub(crate) mod handshake;
 mod proxy;
 pub(crate) mod seed;
 mod writes;

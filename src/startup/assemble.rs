@@ -61,6 +61,9 @@ pub(super) fn assemble(recovered: Recovered) -> Result<Assembled, Failure> {
     let Recovered { prepared, network, reserve, reserve_thread, stored } = recovered;
     let StoredState { data_dir, checkpoints, logs, members, .. } = stored;
     let config = &prepared.config;
+    if logs.recovery.start.control.standby.is_active {
+        standby::check_clients(config)?;
+    }
     let plan = prepared.plan;
     let meshes = Mesh::new(config.cores, plan.peers as usize, CoreMessage::peer_bytes);
     reserve_thread.start(wake_cores(&meshes)).map_err(system("start the disk reserve thread"))?;

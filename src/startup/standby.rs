@@ -120,6 +120,18 @@ pub(super) fn needs_checkpoint(config: &Config, has_data: bool) -> bool {
     config.follow.is_some() && !config.joins && !has_data && config.initial_cluster.len() > 1
 }
 
+/// Fails if this member of a standby would admit clients that the source rejects.
+pub(super) fn check_clients(config: &Config) -> Result<(), Failure> {
+    let Some(service) = config.follow.as_deref().filter(|it| it.presents_certificate()) else {
+        return Ok(());
+    };
+    match standby::handshake::check(&discovery::settings(service), &config.client_tls) {
+        // The member may have the only copy of the data, so it starts, and reports a condition.
+        Ok(()) | Err(standby::Error::Handshake { .. }) => Ok(()),
+        Err(error) => Err(Failure::Follow(Box::new(error))),
+    }
+}
+
 /// Starts the standby thread if `--follow` is set.
 pub(super) fn start(
     config: &Config,
@@ -127,15 +139,6 @@ pub(super) fn start(
     usage: &Arc<Usage>,
 ) -> Result<(Option<Arc<Source>>, Option<EngineRequests>), Failure> {
     let Some(service) = &config.follow else { return Ok((None, None)) };
-    let mut urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
-    let is_open = !config.client_tls.requires_certificate() || urls.any(|url| !url.is_secure());
-    if service.pair.is_some() && is_open {
-        tracing::warn!(
-            "clients without a certificate can reach the source through this member, which \
-             presents --follow-cert; use only https:// client URLs and --client-cert-auth to \
-             prevent that"
-        );
-    }
     let options = Options {
         endpoints: service.endpoints.clone(),
         usage: Arc::clone(usage),

@@ -236,6 +236,6 @@ fn a_real_etcd_is_recognized_with_and_without_tls() {
             http.request("POST", "/v3/kv/range", json!({ "key": "YQ==" }).to_string().as_bytes())
                 .ok()
         });
-        assert_cannot_join_etcd(&url, &flags);
+        assert_cannot_join_etcd(&url, if scheme == "https" { &flags } else { &[] });
     }
 }

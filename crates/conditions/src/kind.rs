@@ -195,6 +195,16 @@ kinds! {
         next: "The network works. Compare the certificates, authorities, peer URLs and releases of both members.",
         page: "troubleshooting.md#members-cannot-connect"
     }
+    SourceHandshakeFails "source_handshake_fails" Warning {
+        set: "new TLS connections to the source fail", cleared: "new TLS connections to the source no longer fail",
+        next: "Compare `--follow-cacert` and `--follow-cert` with the source's certificate and CAs. Only the open connections still work.",
+        page: "../migration.md#copy-and-replicate"
+    }
+    AccessUnrestricted "access_unrestricted" Warning {
+        set: "a certificate check can be bypassed", cleared: "the certificate check can no longer be bypassed",
+        next: "Complete the switch of the peer URLs to `https://`. On a standby, trust only the CAs that the source trusts.",
+        page: "../security.md#peer-tls"
+    }
     CertificateUnusable "certificate_unusable" Warning {
         set: "the certificate files are unusable", cleared: "the certificates are usable again",
         next: "Correct the files. The member uses the old ones meanwhile, but could not restart.",

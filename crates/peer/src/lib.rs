@@ -57,6 +57,7 @@ mod listen;
 mod member_list;
 mod outgoing;
 mod peer;
+mod recheck;
 mod socket;
 
 use std::io;
@@ -81,6 +82,7 @@ pub use init::{InitCall, InitData, InitReply, InitRequest};
 pub use join::{fetch_cluster_info, fetch_peer_state, has_met_etcd};
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
+pub use recheck::recheck_certificates;
 pub use socket::Connection;
 
 /// How many cores and lanes this member has.

@@ -47,7 +47,7 @@ pub(crate) fn read(config: &Config) -> BTreeMap<String, Vec<Validity>> {
         }
     }
     // A client may trust this file. That of `--peer-auto-tls` is never verified.
-    if config.client_tls.auto && config.client_tls.pair.is_none() {
+    if config.client_tls.auto {
         let generated = own_certificates(config).join("cert.pem");
         add(&generated, tls::chain_validity(&generated));
     }
@@ -68,7 +68,17 @@ pub(super) fn look(config: &Config) -> Vec<Finding> {
         let cause = format!("{} cannot load its certificates: {failure}", of_member().member());
         found.push(Finding::new(Kind::CertificateUnusable, cause));
     }
+    found.extend(of_open_peer_url(config));
     found
+}
+
+/// A cluster that switches to TLS passes through this state, so it cannot be an error at startup.
+fn of_open_peer_url(config: &Config) -> Option<Finding> {
+    config.peer_tls.trusted_ca_file.as_ref()?;
+    let url = config.listen_peer_urls.iter().find(|url| !url.is_secure() && !url.is_local())?;
+    let own = of_member().member();
+    let cause = format!("{own} has a CA for peers, but admits anyone as a member at {url}");
+    Some(Finding::about(Kind::AccessUnrestricted, "peers", cause))
 }
 
 /// The worst finding among the certificates of a file or, of equal ones, that which expires first.

@@ -9,6 +9,7 @@ use cored_engine::{Effects, Engine};
 use cored_peer::Links;
 use cored_store::standby::{SourceRecord, State};
 
+use super::handshakes;
 use super::startup::end_startup;
 use crate::shared::Shared;
 use crate::standby::Source;
@@ -52,6 +53,7 @@ impl CoordinatorWatch {
         self.seen_leader = health.leader;
         self.was_standby = engine.is_standby();
         let (mut found, unreachable) = links.conditions(&health);
+        handshakes::set_targets(&health, &unreachable, engine.is_standby());
         let is_explained =
             found.iter().any(|it| it.kind == Kind::PeerRejected || it.advice.is_some());
         found.extend(self.engine.find(&health, &unreachable, now_ms));

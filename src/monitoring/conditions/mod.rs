@@ -4,6 +4,7 @@ pub(crate) mod certificates;
 mod clients;
 mod coordinator;
 mod cores;
+mod handshakes;
 mod limits;
 pub(crate) mod startup;
 
@@ -18,11 +19,15 @@ use crate::shared::Shared;
 
 pub(crate) use coordinator::CoordinatorWatch;
 
-/// Starts the threads, which run until the process exits. There are two, so that stalls are noticed
-/// while core 0 is stuck, and while a look at the limits waits for the disk.
+/// Starts the threads, which run until the process exits. There are several, so that stalls are noticed
+/// while core 0 is stuck, and while another look waits for the disk or the network.
 pub(crate) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let watch = cores::CoresWatch::new(Arc::clone(&shared.metrics), shared.config.election);
     thread::Builder::new().name("watch-cores".into()).spawn(move || watch.run())?;
+    if handshakes::are_needed(&shared.config) {
+        let config = shared.config.clone();
+        thread::Builder::new().name("watch-tls".into()).spawn(move || handshakes::run(&config))?;
+    }
     let shared = Arc::clone(shared);
     thread::Builder::new().name("watch-limits".into()).spawn(move || limits::run(&shared))?;
     Ok(())

@@ -43,6 +43,7 @@ pub(super) struct Events {
 }
 
 pub(super) fn prepare(config: Config) -> Result<Prepared, Failure> {
+    crate::tls::check_new_cluster(&config)?;
     let events = receive_signals()?;
     let machine = limits::check(config.cores)?;
     let io = IoSetup::choose(config.io, config.cores)?;
