@@ -37,7 +37,7 @@ fn a_taken_port_is_reported() {
 }
 
 /// Opens a pseudoterminal. The first end reads what a process writes to the second.
-fn terminal() -> (File, OwnedFd) {
+pub fn terminal() -> (File, OwnedFd) {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = openpt(flags).expect("a terminal");
     unlockpt(&ours).expect("a terminal");
