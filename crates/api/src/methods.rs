@@ -260,6 +260,7 @@ table! {
     StandbyStatus:      Diagnosis Small Read  Local     waits!(standby_status), "standby/status";
     TakeOver:             Root    Small Admin Local     waits!(take_over), "standby/takeover";
     ReportBackup:         Root    Small Write Local     unary!(report_backup), "backup/report";
+    GiveUpArchive:        Root    Small Admin Local     unary!(give_up_archive), "backup/giveup";
 
     RosterApply:          Root    Names Admin Local     unary!(roster_apply), "roster/apply";
     RosterList:           Root    Small Read  Local     unary!(roster_list), "roster/list";

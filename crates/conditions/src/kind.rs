@@ -262,7 +262,7 @@ kinds! {
     }
     BackupOld "backup_old" Warning {
         set: "the archive lacks recent writes", cleared: "the archive is up to date",
-        next: "Start `coredctl archive` if it has stopped. Otherwise read its log, and keep it running: it may hold those writes. If the archive was given up, restart this member.",
+        next: "Start `coredctl archive` if it has stopped. Otherwise read its log, and keep it running: it may hold those writes. If the archive is no longer wanted, run `coredctl archive give-up`.",
         page: "backup.md#continuous-archiving"
     }
     MemberUnreachable "member_unreachable" Warning {

@@ -204,6 +204,7 @@ impl ControlModel {
             | Control::Forget(_)
             | Control::Origin(_)
             | Control::Quota(_)
+            | Control::Archiver(_)
             | Control::NoOp => {}
         }
         Ok(())

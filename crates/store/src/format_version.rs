@@ -24,13 +24,13 @@ const V0_9: Release = Release::new(0, 9);
 pub type Formats = &'static [(Release, u8)];
 
 /// The tags of log records: writes, control records and memberships (the module `redo`).
-pub const RECORDS: Formats = &[(V0_7, 26), (V0_8, 27)];
+pub const RECORDS: Formats = &[(V0_7, 26), (V0_8, 27), (V0_9, 28)];
 
 /// Peer message tags (the engine's `codec`).
 pub const MESSAGES: Formats = &[(V0_7, 16), (V0_8, 17)];
 
 /// Request tags in peer messages.
-pub const REQUESTS: Formats = &[(V0_7, 29)];
+pub const REQUESTS: Formats = &[(V0_7, 29), (V0_9, 30)];
 
 /// Reply tags in peer messages.
 pub const REPLIES: Formats = &[(V0_7, 13)];
@@ -100,6 +100,11 @@ impl Release {
     /// Whether this release knows the record and the message with which voters agree on a quota.
     pub fn has_cluster_quota(self) -> bool {
         self >= V0_8
+    }
+
+    /// Whether this release knows the record and the request that say whether an archiver is expected.
+    pub fn has_archiver_record(self) -> bool {
+        self >= V0_9
     }
 
     /// False for the [placeholder](Release::default), and for a version from the history of the log.

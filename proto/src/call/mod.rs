@@ -104,6 +104,7 @@ calls! {
     coredpb "Standby/Status" StandbyStatusRequest => StandbyStatusResponse read;
     coredpb "Standby/TakeOver" TakeOverRequest => TakeOverResponse;
     coredpb "Backups/ReportBackup" ReportBackupRequest => ReportBackupResponse;
+    coredpb "Backups/GiveUpArchive" GiveUpArchiveRequest => GiveUpArchiveResponse;
     coredpb "Roster/RosterApply" RosterApplyRequest => RosterApplyResponse;
     coredpb "Roster/RosterList" RosterListRequest => RosterListResponse read;
     coredpb "Roster/MemberReplace" MemberReplaceRequest => MemberReplaceResponse;

@@ -280,13 +280,20 @@ pub struct ReportBackupRequest {
     /// For how long the archive has not been up to date, or 0 if it is.
     #[prost(uint64, tag = "1")]
     pub behind_seconds: u64,
-    /// Whether an archiver sends this, and will keep reporting. The member has the condition backup_old while the archive
-    /// is not known to have been up to date in the last twenty seconds.
+    /// Whether an archiver sends this, and will keep reporting. Until GiveUpArchive, each member has the condition
+    /// backup_old while the archive is not known to have been up to date in the last twenty seconds.
     #[prost(bool, tag = "2")]
     pub from_archiver: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportBackupResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GiveUpArchiveRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GiveUpArchiveResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
 }

@@ -29,6 +29,11 @@ Field { name: "options", json_name: "options", number: 4, repeated: false, oneof
 static AUTHPB__USERADDOPTIONS: Shape = Shape { name: "authpb.UserAddOptions", oneofs: &[], fields: &[
 Field { name: "no_password", json_name: "noPassword", number: 1, repeated: false, oneof: None, kind: Kind::Bool },
 ] };
+static COREDPB__GIVEUPARCHIVEREQUEST: Shape = Shape { name: "coredpb.GiveUpArchiveRequest", oneofs: &[], fields: &[
+] };
+static COREDPB__GIVEUPARCHIVERESPONSE: Shape = Shape { name: "coredpb.GiveUpArchiveResponse", oneofs: &[], fields: &[
+Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
+] };
 static COREDPB__LIMIT: Shape = Shape { name: "coredpb.Limit", oneofs: &[], fields: &[
 Field { name: "kind", json_name: "kind", number: 1, repeated: false, oneof: None, kind: Kind::Enum(&COREDPB__LIMIT__KIND) },
 Field { name: "subject", json_name: "subject", number: 2, repeated: false, oneof: None, kind: Kind::Bytes },
@@ -625,6 +630,8 @@ pub(super) static SHAPES: &[&Shape] = &[&AUTHPB__PERMISSION,
 &AUTHPB__ROLE,
 &AUTHPB__USER,
 &AUTHPB__USERADDOPTIONS,
+&COREDPB__GIVEUPARCHIVEREQUEST,
+&COREDPB__GIVEUPARCHIVERESPONSE,
 &COREDPB__LIMIT,
 &COREDPB__LIMITLISTREQUEST,
 &COREDPB__LIMITLISTRESPONSE,

@@ -4,9 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cored_api::services::backup::ArchiveReports;
 use cored_conditions::{EngineConditions, Finding, Kind, Reporter, of_member};
 use cored_engine::{Effects, Engine};
 use cored_peer::Links;
+use cored_store::redo::ArchiverReport;
 use cored_store::standby::{SourceRecord, State};
 
 use super::handshakes;
@@ -21,6 +23,9 @@ const SOURCE_SILENCE: Duration = Duration::from_secs(10);
 pub(crate) struct CoordinatorWatch {
     engine: EngineConditions,
     source: Option<Arc<Source>>,
+    archive: Arc<ArchiveReports>,
+    /// The archiver's report in the control state at the last update.
+    seen_archiver: Option<ArchiverReport>,
     /// The leader at the last update.
     seen_leader: Option<u64>,
     /// Whether the cluster was a standby at the last update.
@@ -33,6 +38,7 @@ impl CoordinatorWatch {
     pub(crate) fn new(shared: &Shared) -> CoordinatorWatch {
         CoordinatorWatch {
             source: shared.source.clone(),
+            archive: Arc::clone(&shared.archive),
             ends_startup: !shared.has_initial_corrupt_check,
             ..CoordinatorWatch::default()
         }
@@ -45,6 +51,7 @@ impl CoordinatorWatch {
             || !fx.rare.is_empty()
             || self.seen_leader != engine.order().leader().id()
             || self.was_standby != engine.is_standby()
+            || self.seen_archiver != engine.control().archiver
     }
 
     #[cold]
@@ -52,6 +59,7 @@ impl CoordinatorWatch {
         let health = engine.health().expect("core 0 has lane 0");
         self.seen_leader = health.leader;
         self.was_standby = engine.is_standby();
+        self.note_archiver(engine);
         let (mut found, unreachable) = links.conditions(&health);
         handshakes::set_targets(&health, &unreachable, engine.is_standby());
         let is_explained =
@@ -77,6 +85,19 @@ impl CoordinatorWatch {
 
     pub(crate) fn skip_pause(&mut self, pause_ms: u64) {
         self.engine.skip_pause(pause_ms);
+    }
+
+    /// Passes on a replicated report. After a restart, the last one counts as new.
+    fn note_archiver(&mut self, engine: &Engine) {
+        let control = engine.control();
+        if std::mem::replace(&mut self.seen_archiver, control.archiver) == control.archiver {
+            return;
+        }
+        match control.archiver {
+            Some(report) => self.archive.report(Duration::from_secs(report.behind_s)),
+            // After a downgrade, a member that the archiver does not reach would never hear of it again.
+            None => self.archive.forget(),
+        }
     }
 
     fn of_source(&self) -> Option<Finding> {

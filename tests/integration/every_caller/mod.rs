@@ -488,7 +488,7 @@ fn standby_routes() -> Vec<Route> {
     let of_members = [MemberAdd, MemberRemove, MemberUpdate, MemberPromote, MoveLeader];
     let of_roster = [RosterApply, RosterList, MemberReplace];
     let of_standby = [StandbyStatus, TakeOver];
-    let others = [Defragment, Downgrade, LimitSet, LimitList, ReportBackup];
+    let others = [Defragment, Downgrade, LimitSet, LimitList, ReportBackup, GiveUpArchive];
     let own = [&of_members[..], &of_roster, &of_standby, &others].concat();
     routes().into_iter().filter(|route| route.method.is_none_or(|it| own.contains(&it))).collect()
 }

@@ -213,6 +213,7 @@ impl Model {
             Request::Status => ReplyBody::Status(self.status()),
             Request::Checkpoint
             | Request::Publish(_)
+            | Request::Archiver(_)
             | Request::Downgrade { .. }
             | Request::ReadIndex
             | Request::ConfirmPermit

@@ -55,10 +55,11 @@ impl Backup {
             let RecordRef::Other(Record::Control { control, .. }) = record else { continue };
             match control {
                 _ if !is_wanted(&control) => {}
-                // The range map, the epoch, the membership, the quota and the cluster version
-                // describe the cluster that was backed up, not its data.
+                // The range map, the epoch, the membership, the quota, the archiver and the cluster
+                // version describe the cluster that was backed up, not its data.
                 Control::Map { .. }
                 | Control::Move { .. }
+                | Control::Archiver(_)
                 | Control::Epoch(_)
                 | Control::Member(_)
                 | Control::Origin(_)

@@ -28,7 +28,7 @@ use cored_store::{fields, variants};
 use crate::engine::{Frontier, PeerMessage, RemoteOrigin};
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
 use crate::request::{
-    Error, HashReply, HistoryEnd, MemberError, RangeReply, Reply, ReplyBody, RequestId,
+    Error, HashReply, HistoryEnd, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId,
     StatusReply, TimeToLiveReply,
 };
 use crate::route::load::Load;
@@ -163,7 +163,8 @@ mod outcome {
 }
 
 /// Appends a message in a format that `release` can read. Appends nothing for a Raft message of a
-/// type that is never sent between members, or for a quota that `release` does not know.
+/// type that is never sent between members, or for a report of a quota or an archiver that `release`
+/// does not know.
 pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     if let PeerMessage::Raft(_, message) = message
         && !raft::is_sent(message)
@@ -172,6 +173,11 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     }
     // A downgrade can begin in the turn that has produced this report.
     if matches!(message, PeerMessage::Quota(_)) && !release.has_cluster_quota() {
+        return;
+    }
+    if matches!(message, PeerMessage::Forward { request: Request::Archiver(_), .. })
+        && !release.has_archiver_record()
+    {
         return;
     }
     let tag_at = out.len();

@@ -7,7 +7,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
 use cored_random::Random;
 use cored_store::auth::{AuthError, Command, ForbiddenKeys, Hash, IssuedToken, Permit, Principal};
-use cored_store::redo::Configuration;
+use cored_store::redo::{ArchiverReport, Configuration};
 use cored_store::txn::TxnError;
 use cored_store::types::Position;
 use cored_store::types::{CoreId, KeyRange, LaneId, LeaseId, Revision};
@@ -90,7 +90,7 @@ impl Generator {
     }
 
     fn request(&mut self) -> Request {
-        match self.0.below(23) {
+        match self.0.below(25) {
             0 => Request::Range(pb::RangeRequest { key: self.key(), ..Default::default() }),
             1 => Request::Put(self.put()),
             2 => {
@@ -142,6 +142,10 @@ impl Generator {
                 Request::Auth { by, command: self.command() }
             }
             22 => Request::Downgrade { to: self.flag().then_some(Release::OWN) },
+            23 => {
+                let report = ArchiverReport { received_ms: self.number(), behind_s: self.number() };
+                Request::Archiver(self.flag().then_some(report))
+            }
             _ => Request::ReadIndex,
         }
     }

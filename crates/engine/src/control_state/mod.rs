@@ -1,5 +1,6 @@
 //! Control state: leases, alarms, users, limits, the last compaction, the range map, published
-//! member attributes, the roster, the standby's state, the quota, the cluster version and the epoch.
+//! member attributes, the roster, the standby's state, the quota, the archiver's last report, the
+//! cluster version and the epoch.
 //!
 //! Only control records change this state. Each record is applied exactly once, in the order of the
 //! positions. At a given position, the state is therefore the same on all cores and members (R13).
@@ -17,7 +18,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
 use cored_store::lease;
-use cored_store::redo::{Configuration, Control, Epoch};
+use cored_store::redo::{ArchiverReport, Configuration, Control, Epoch};
 use cored_store::standby::{SourceRecord, Standby, StandbyChange};
 use cored_store::tenants;
 use cored_store::types::Revision;
@@ -45,6 +46,8 @@ pub struct ControlState {
     pub compacted: Revision,
     /// The cluster's quota, which is negative for no limit. `None` until the voters have agreed on one.
     pub quota_bytes: Option<i64>,
+    /// The last report of an archiver, while the cluster expects one.
+    pub archiver: Option<ArchiverReport>,
     /// Determines which formats the members may write and send.
     pub version: ClusterVersion,
     pub epoch: Epoch,
@@ -63,6 +66,7 @@ impl Default for ControlState {
             limits: tenants::Table::default(),
             compacted: Revision::NEVER,
             quota_bytes: None,
+            archiver: None,
             version: ClusterVersion::default(),
             epoch: Epoch::default(),
         }
@@ -138,11 +142,15 @@ impl ControlState {
             Control::Source(source) => self.standby.source = Arc::clone(source),
             Control::Roster(roster) => self.roster.clone_from(roster),
             Control::Quota(bytes) => self.quota_bytes = Some(*bytes),
+            Control::Archiver(report) => self.archiver = *report,
             Control::Version(version) => {
                 self.version = *version;
-                // After a downgrade, no checkpoint may contain the record.
+                // After a downgrade, no checkpoint may contain these records.
                 if !version.release.has_cluster_quota() {
                     self.quota_bytes = None;
+                }
+                if !version.release.has_archiver_record() {
+                    self.archiver = None;
                 }
             }
             Control::Move { range, to } => {
@@ -185,6 +193,9 @@ impl ControlState {
             controls.push(Control::Version(self.version));
         }
         controls.extend(self.quota_bytes.map(Control::Quota));
+        if self.archiver.is_some() {
+            controls.push(Control::Archiver(self.archiver));
+        }
         if !self.roster.is_empty() {
             controls.push(Control::Roster(self.roster.clone()));
         }

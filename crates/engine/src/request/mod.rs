@@ -177,6 +177,7 @@ impl Request {
             | Request::LeaseRevoke { .. }
             | Request::Auth { .. }
             | Request::Limits(_)
+            | Request::Archiver(_)
             | Request::Checkpoint
             | Request::Defragment
             | Request::Publish(_)

@@ -15,6 +15,7 @@ use cored_proto::coredpb::RosterEntry;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, ForbiddenKeys, Principal};
 use cored_store::format_version::Release;
+use cored_store::redo::ArchiverReport;
 use cored_store::tenants::Limit;
 use cored_store::txn::cost;
 use cored_store::types::LeaseId;
@@ -109,6 +110,8 @@ requests! {
         Auth { by: Option<Principal>, command: auth::Command } -> (), Leader, None;
         /// Set or remove limits of users and prefixes.
         Limits(limits: Vec<Limit>) -> (), Leader, None;
+        /// Pass an archiver's report to all members, or with `None`, make them expect no archiver.
+        Archiver(report: Option<ArchiverReport>) -> (), Leader, None;
         /// Reply once a durable checkpoint contains everything acknowledged so far.
         Checkpoint -> CheckpointResult, ThisSlowly, None;
         /// Like [`Request::Checkpoint`], and remove the garbage from the files.
@@ -155,6 +158,7 @@ variants! { Request {
     25 Limits(limits),
     26 HashContent { revision },
     29 CheckedKeepAlive { ids, forbidden },
+    30 Archiver(report),
     flat Members,
     never Slice Watermark Import PeerHash ConfirmPermit Defragment Roster,
 } }

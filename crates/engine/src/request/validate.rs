@@ -146,6 +146,7 @@ pub fn request(request: &Request, sender: Sender) -> Result<(), InvalidRequest> 
         | Request::HashKv { revision: _ }
         | Request::HashContent { revision: _ }
         | Request::Auth { by: _, command: _ }
+        | Request::Archiver(_)
         | Request::Downgrade { to: _ } => Ok(()),
     }
 }

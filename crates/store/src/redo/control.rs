@@ -75,6 +75,8 @@ pub enum Control {
     Version(ClusterVersion),
     /// The cluster's quota in bytes, or a negative number for none.
     Quota(i64),
+    /// The latest report of the cluster's archiver. `None` says that no archiver is expected any more.
+    Archiver(Option<ArchiverReport>),
     /// Starts an epoch. It is the only record in its entry.
     Epoch(Epoch),
     /// Has no effect. After a membership change, a leader logs one in every lane, because the
@@ -82,6 +84,16 @@ pub enum Control {
     /// in lane 0 for an auth request that changes nothing or is rejected, if the response must wait
     /// for earlier control records.
     NoOp,
+}
+
+/// How current an archive is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ArchiverReport {
+    /// The Unix time at which a member received it. It only tells reports apart, because each member
+    /// measures their age by its own clock.
+    pub received_ms: u64,
+    /// For how long the archive has not been up to date, or 0 if it is.
+    pub behind_s: u64,
 }
 
 // The numbers are record tags. An encoded record has its tag, the revision of its position, and
@@ -107,9 +119,11 @@ crate::variants! { Control {
     25 Forget(members),
     26 Source(source),
     27 Quota(bytes),
+    28 Archiver(report),
 } }
 
 crate::fields! { ClusterIdentity { cluster_id, incarnation } }
+crate::fields! { ArchiverReport { received_ms, behind_s } }
 
 pub(super) fn show_control(
     out: &mut fmt::Formatter<'_>,
@@ -146,6 +160,10 @@ pub(super) fn show_control(
         }
         Control::Epoch(epoch) => write!(out, "epoch at {at}: {}", epoch.number),
         Control::Quota(bytes) => write!(out, "quota at {at}: {bytes} bytes"),
+        Control::Archiver(Some(report)) => {
+            write!(out, "archiver at {at}: {} s behind", report.behind_s)
+        }
+        Control::Archiver(None) => write!(out, "archiver at {at}: given up"),
         Control::NoOp => write!(out, "no-op at {at}"),
         Control::Move { range, to } => {
             write!(out, "range move at {at}: from {}", DisplayKey(&range.start))?;

@@ -18,7 +18,7 @@ mod standby;
 mod text;
 
 pub use chunks::{CHUNK_BYTES, Chunk, Chunks};
-pub use control::Control;
+pub use control::{ArchiverReport, Control};
 pub use decode::{ChangeRef, RecordRef, WriteRef, Writes, part_in, records_in};
 pub use fields::{DecodeError, Reader};
 

@@ -37,6 +37,8 @@ fn samples() -> Vec<Record> {
         Control::Member(pb::Member { id: 7, name: "m".into(), ..Default::default() }),
         Control::Version(ClusterVersion { downgrade: Downgrade::Begun, ..Default::default() }),
         Control::Quota(-1),
+        Control::Archiver(Some(ArchiverReport { received_ms: 1 << 40, behind_s: 7 })),
+        Control::Archiver(None),
         Control::NoOp,
         Control::Epoch(Epoch { number: 4, resume: at.before_control(), barriers: vec![5, 900] }),
         Control::Standby(StandbyChange::Start),

@@ -2,21 +2,22 @@
 //! works. Each response carries a blob of at most 32 KiB and the number of remaining bytes. A final
 //! blob holds the SHA-256 of all earlier ones. The bytes come from a [`BackupProvider`].
 
+mod archiver;
+
 use std::io;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cored_conditions::Kind;
 use cored_engine::request::{self, CheckpointResult, Request};
 use cored_proto::backup::{Format, MAY_BE_STALE, ONLY_A_COPY};
-use cored_proto::{coredpb, etcdserverpb as pb};
+use cored_proto::etcdserverpb as pb;
 use sha2::{Digest, Sha256};
 
 use crate::call::Call;
 use crate::status::{Code, Status};
 use crate::stream::Responses;
 use crate::{Api, BoxFuture, ETCD_CLUSTER_VERSION, encode};
+pub use archiver::ArchiveReports;
 
 /// Maximum blob size. In etcd only the last blob may be smaller; here any may.
 const BLOB_BYTES: usize = 32 << 10;
@@ -41,47 +42,10 @@ pub trait Backup {
     fn read(&mut self) -> BoxFuture<'_, io::Result<Bytes>>;
 }
 
-/// What this member's archivers have reported. It is forgotten at a restart.
-#[derive(Debug, Default)]
-pub struct ArchiveReports {
-    /// The time of the most favorable report, and how far the archive was behind then.
-    best: Mutex<Option<(Instant, Duration)>>,
-}
-
-impl ArchiveReports {
-    fn report(&self, behind: Duration) {
-        if self.age().is_none_or(|age| behind <= age) {
-            let mut best = self.best.lock().unwrap_or_else(PoisonError::into_inner);
-            *best = Some((Instant::now(), behind));
-        }
-    }
-
-    /// The time since the archive was last known to be up to date, or `None` without an archiver. It
-    /// grows both while the archiver is behind and while it is silent.
-    pub fn age(&self) -> Option<Duration> {
-        let (at, behind) = (*self.best.lock().unwrap_or_else(PoisonError::into_inner))?;
-        Some(behind.saturating_add(at.elapsed()))
-    }
-}
-
 impl Api {
     /// Notes that a backup or an archive has all data up to now.
     fn note_backup(&self) {
         self.metrics.backup_s.set(cored_os::unix_ms() / 1000);
-    }
-
-    pub(crate) async fn report_backup(
-        &self,
-        _: &Call,
-        request: coredpb::ReportBackupRequest,
-    ) -> Result<coredpb::ReportBackupResponse, Status> {
-        if request.behind_seconds == 0 {
-            self.note_backup();
-        }
-        if request.from_archiver {
-            self.settings.archive.report(Duration::from_secs(request.behind_seconds));
-        }
-        Ok(coredpb::ReportBackupResponse { header: Some(self.queue.header(0)) })
     }
 
     /// Waits until this member has applied every write that was acknowledged before the call.

@@ -64,6 +64,12 @@ impl VersionChanges {
         }
     }
 
+    /// The release whose formats the next record may have. An upgrade counts once it is in effect, and a
+    /// downgrade as soon as it is logged.
+    pub fn writable_release(&self, core: &Core) -> Release {
+        self.logged.unwrap_or(core.control.version).release.min(core.release())
+    }
+
     /// Starts a downgrade to release `to`, or cancels the downgrade in progress if `to` is `None`.
     pub fn change(
         &mut self,

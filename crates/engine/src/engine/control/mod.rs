@@ -19,6 +19,7 @@
 //! auto_compact      schedules automatic compactions
 //! gc                removes old versions after a compaction
 //! cluster_version   decides which formats may be written
+//! archiver          logs the reports of an archiver
 //! tenants           tracks the limits per user and prefix
 //! ```
 //!
@@ -27,6 +28,7 @@
 //! All but `gc` and `tenants` run on core 0. Each core applies the records in
 //! `dispatch::control_records`.
 
+pub mod archiver;
 pub mod auto_compact;
 pub mod cluster_version;
 pub mod compaction;

@@ -23,6 +23,7 @@ use cored_store::types::{CoreId, KeyRange, LaneId, Position, Revision};
 
 use crate::engine::checkpoint::director::CheckpointDirector;
 use crate::engine::confirmation::ConfirmationRounds;
+use crate::engine::control::archiver;
 use crate::engine::control::cluster_version::VersionChanges;
 use crate::engine::control::compaction::Compaction;
 use crate::engine::control::leases::Leases;
@@ -216,6 +217,9 @@ impl Coordinator {
             }
             Command::Limits(limits) => {
                 return self.leading.proposed.change_limits(core, records, origin, limits);
+            }
+            Command::Archiver(report) => {
+                return archiver::log(core, &self.leading.version, origin, report);
             }
             Command::Defragment => return self.checkpoint.defragment(core, origin, fx),
             Command::Checkpoint => return self.checkpoint.request(core, origin, fx),

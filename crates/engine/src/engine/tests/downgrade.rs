@@ -5,6 +5,7 @@ use cored_store::redo;
 
 use super::follower::following;
 use super::*;
+use crate::control_state::ControlState;
 
 /// A follower of this release.
 fn upgraded() -> Node {
@@ -64,4 +65,22 @@ fn a_member_has_the_newer_formats_before_it_learns_of_a_downgrade() {
         node.engines[0].core.control.version.release = release;
         assert_eq!(node.engines[0].stats().has_newer_formats, has_newer_formats);
     }
+}
+
+#[test]
+fn an_archiver_is_expected_only_while_the_cluster_version_knows_its_record() {
+    let report = Some(redo::ArchiverReport { received_ms: 7, behind_s: 0 });
+    let mut node = Node::new(1, 1);
+    node.turn(0, vec![Input::Release { member: 1, release: Release::OWN }]);
+    node.tick(100);
+    node.call(0, Request::Archiver(report)).expect("it is logged");
+    let mut rebuilt = ControlState::default();
+    node.engines[0].control().controls().for_each(|control| rebuilt.change(&control));
+    assert_eq!(rebuilt.archiver, report, "a checkpoint has it");
+
+    // The downgrade is logged, but not in effect yet.
+    node.send(0, Request::Downgrade { to: Some(Release::PREVIOUS) });
+    assert_eq!(node.call(0, Request::Archiver(report)).err(), Some(Error::Timeout));
+    node.settle();
+    assert_eq!(node.engines[0].control().archiver, None);
 }
