@@ -390,7 +390,7 @@ def check_restore(cluster, browser, coredctl):
     for name, command in cluster.commands.items():
         shutil.rmtree(f"{cluster.directory}/{name}")
         identity = [flag for flag in command if flag.startswith(("--name=", "--initial-", "--data-dir="))]
-        run("snapshot", "restore", backup, *identity)
+        run("snapshot", "restore", backup, "--keep-revision", *identity)
     cluster.start(*cluster.urls)
     browser.wait_for("kept", "#value")
     browser.wait_for("the latest", "#when")

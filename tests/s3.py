@@ -181,7 +181,7 @@ def backups():
     assert usage.ru_maxrss < 80 << 10, f"{usage.ru_maxrss} KiB"
     subprocess.run("age -d -i key -o by-age.snap".split(), input=STORE.request("GET", "backups/secret.snap"), check=True)
     for arguments in [plain], [encrypted, "--key-file=key"], ["by-age.snap"]:
-        assert Member(*arguments).hash(revision) == source.hash(revision)
+        assert Member(*arguments, "--keep-revision").hash(revision) == source.hash(revision)
     fails("needs a --key-file", "snapshot", "status", encrypted)
     fails("not found", "snapshot", "restore", f"s3://{BUCKET}/missing")
 
@@ -258,7 +258,7 @@ def rivals():
 
 
 def histories():
-    """Times and users are restored. A restored cluster gets its own chain, and the old one expires."""
+    """Times and users are restored. A restored cluster gets its own chain, which never expires the old one."""
     source = Member()
     archive = Archive(source)
     now = lambda: "--at=" + datetime.datetime.now(datetime.timezone.utc).isoformat()
@@ -292,9 +292,11 @@ def histories():
     assert archive.restore(old, while_running).revision() > last
 
     archiver = archive.start("--snapshot-every=1s", "--keep=1s")
-    until("the old one expires", lambda: len({name.split("/")[0] for name in STORE.names(archive.prefix) if "." in name}) == 1)
+    first = new.removeprefix("--incarnation=") + "/0000000000000000001.changes"
+    until("its own files expire", lambda: first not in STORE.names(archive.prefix))
     stop(archiver)
-    archive.check()
+    assert "intact" in succeeds("archive", "verify", *archive.arguments)
+    assert archive.restore(old, while_running, "--keep-revision").revision() == revision
 
 
 def losses():

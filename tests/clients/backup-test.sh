@@ -135,7 +135,7 @@ want=$(state one "$old" $((compacted - 1)))
 
 # --- to cored, which is killed before and after its first write
 expect 'restore of etcd' 0 'Restored into two.etcd' \
-  "$COREDCTL" snapshot restore one.snap --name two --data-dir two.etcd
+  "$COREDCTL" snapshot restore one.snap --name two --data-dir two.etcd --keep-revision
 expect 'a directory that exists' 15 'not empty' \
   "$COREDCTL" snapshot restore one.snap --name two --data-dir two.etcd
 expect 'verify what was restored' 0 'intact' "$CORED" verify two.etcd
@@ -181,7 +181,7 @@ expect 'etcd keeps working' 0 'Finished defragmenting' ctl four defrag
 
 # --- from cored to cored
 expect 'restore of cored' 0 'Restored into five.etcd' \
-  "$COREDCTL" snapshot restore two.snap --name five --data-dir five.etcd
+  "$COREDCTL" snapshot restore two.snap --name five --data-dir five.etcd --keep-revision
 start five "$CORED"
 same 'cored in cored' "$want" "$(state five "$again" $((again - 6)))"
 stop five TERM

@@ -25,7 +25,7 @@ pub fn archive(directory: &Path, port: u16, text: &str) -> Process {
     archive_with(directory, &[port], &[], text)
 }
 
-fn archive_with(directory: &Path, ports: &[u16], flags: &[&str], text: &str) -> Process {
+pub fn archive_with(directory: &Path, ports: &[u16], flags: &[&str], text: &str) -> Process {
     let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let mut command = coredctl();
     command.arg("archive").arg(directory).args(flags).args(["--endpoints", &endpoints.join(",")]);
@@ -34,7 +34,7 @@ fn archive_with(directory: &Path, ports: &[u16], flags: &[&str], text: &str) -> 
     archiver
 }
 
-fn list(archive: &Path) -> String {
+pub fn list(archive: &Path) -> String {
     common::ctl::output(coredctl().args(["archive", "list"]).arg(archive)).expect("a list")
 }
 
@@ -69,7 +69,7 @@ pub fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
     })
 }
 
-fn restore_error(archive: &Path, flags: &[&str]) -> String {
+pub fn restore_error(archive: &Path, flags: &[&str]) -> String {
     try_restore(archive, flags).err().expect("the restore fails")
 }
 
@@ -247,7 +247,6 @@ fn a_gap_is_detected_and_a_new_snapshot_taken() {
         let restored = restore(directory.path(), &[&format!("--revision={revision}")]);
         let restored = restored.expect("restored");
         assert_eq!(restored.get("a").as_deref(), Some(value));
-        assert_eq!(restored.put("a", "next"), 1_000_000_000_000 + revision + 1);
     }
     let error = restore_error(directory.path(), &["--revision=4"]);
     assert!(error.contains("the archive has no revision 3 to 4"), "{error}");
@@ -358,64 +357,6 @@ fn an_archiver_that_catches_up_loses_no_ttl_and_a_restore_has_no_alarm_and_no_re
     }
     assert_eq!((ttl(&restored, -1), ttl(&restored, -2)), (0, 9999));
     restored.put("no alarm", "x");
-}
-
-#[test]
-fn the_revision_before_a_break_in_has_the_users_from_before_it() {
-    let source = Server::start_with(|command| _ = command.arg("--bcrypt-cost=4"));
-    let as_root = |port: u16, words: &str| {
-        let words: Vec<_> = words.split(' ').chain(["--user=root:pw"]).collect();
-        common::ctl::run(&[port], &words).expect("root may do that")
-    };
-    for words in ["user add root:pw", "user grant-role root root", "auth enable"] {
-        as_root(source.port(), words);
-    }
-    let directory = common::directory();
-    // Some snapshots have the good revision, and the intruder's users.
-    let flags = ["--user=root:pw", "--snapshot-every=1s"];
-    let archiver = archive_with(directory.path(), &[source.port()], &flags, "Snapshot saved");
-    as_root(source.port(), "put secret value");
-    as_root(source.port(), "user add intruder:mine");
-    assert!(archiver.output.wait_for("Users saved at revision 2", 0), "{}", archiver.output.text());
-    as_root(source.port(), "auth disable");
-    wait_until("that is archived", || list(directory.path()).contains("authentication disabled"));
-    as_root(source.port(), "del secret");
-    wait_for_revision(directory.path(), 3);
-    stop(archiver);
-
-    let (restored, printed) = try_restore(directory.path(), &["--revision=2"]).expect("restored");
-    assert!(printed.contains("authentication enabled"), "{printed}");
-    assert!(!as_root(restored.port(), "user list").contains("intruder"));
-    assert!(as_root(restored.port(), "get secret").contains("value"));
-    let (restored, _) = try_restore(directory.path(), &["--revision=3"]).expect("restored");
-    assert!(as_root(restored.port(), "user list").contains("intruder"));
-}
-
-#[test]
-fn the_first_revision_after_a_gap_has_the_users_from_before_it() {
-    let source = Server::start();
-    let directory = common::directory();
-    let path = directory.path();
-    stop(archive(path, source.port(), "Snapshot saved"));
-    source.put("key", "compacted");
-    let good = source.put("key", "good");
-    for words in [&["compact", &good.to_string()][..], &["role", "add", "intruder"]] {
-        common::ctl::run(&[source.port()], words).expect("done");
-    }
-    let archiver = archive(path, source.port(), "Snapshot saved");
-    wait_for_revision(path, source.put("key", "bad"));
-    stop(archiver);
-
-    let has_intruder = |restored: &Server| {
-        common::ctl::run(&[restored.port()], &["role", "list"])
-            .expect("a list")
-            .contains("intruder")
-    };
-    let (restored, printed) =
-        try_restore(path, &[&format!("--revision={good}")]).expect("restored");
-    assert_eq!(restored.get("key").as_deref(), Some("good"));
-    assert!(!has_intruder(&restored) && printed.contains("before the gap"), "{printed}");
-    assert!(has_intruder(&restore(path, &[]).expect("restored")));
 }
 
 #[test]
@@ -542,7 +483,7 @@ fn two_forks_with_one_identity_are_never_mixed() {
 }
 
 #[test]
-fn each_incarnation_has_its_own_chain_until_that_expires() {
+fn each_incarnation_has_its_own_chain_which_no_other_expires() {
     let mut source = Server::start();
     let directory = common::directory();
     let path = directory.path();
@@ -572,14 +513,16 @@ fn each_incarnation_has_its_own_chain_until_that_expires() {
     assert!(restore(path, &[&real]).expect("restored").put("key", "again") > revision + 1000);
 
     let flags = ["--keep=1s", "--snapshot-every=1s"];
-    let mut archiver = archive_with(path, &[restored.port()], &flags, "Snapshot saved");
-    wait_until("the others expire", || incarnations(path).len() == 1);
-    let page = |path| restored.http().request("GET", path, b"").expect("a response").text();
-    let never = "cored_backup_last_timestamp_seconds 0\n";
-    wait_until("the archiver reports", || !page("/metrics").contains(never));
-    archiver.kill();
-    assert_eq!(restore(path, &[]).expect("restored").get("key").as_deref(), Some("restored"));
-    wait_until("its silence is noticed", || page("/health/conditions").contains("backup_old"));
+    let archiver = archive_with(path, &[restored.port()], &flags, "Snapshot saved");
+    wait_until("its own files expire", || {
+        let first = |chain: &PathBuf| chain.join("0000000000000000001.changes").exists();
+        !incarnations(path).iter().all(first)
+    });
+    let from = archiver.output.text().len();
+    assert!(archiver.output.wait_for("Snapshot saved", from), "{}", archiver.output.text());
+    stop(archiver);
+    assert_eq!(incarnations(path).len(), 3, "{}", list(path));
+    assert_eq!(restore(path, &[&real]).expect("restored").get("key").as_deref(), Some("real"));
 }
 
 #[test]
@@ -630,7 +573,7 @@ fn a_recovery_a_restore_and_a_forced_start_get_new_incarnations() {
     common::ctl::output(coredctl().args(["recover", "--yes"]).arg(source.place.data()))
         .expect("it is recovered");
     source.restart();
-    stop(archive(path, source.port(), "Snapshot saved at revision 1000000000001"));
+    stop(archive(path, source.port(), "Snapshot saved"));
     source.stop();
     source.restart_with(|command| _ = command.arg("--force-new-cluster"));
     stop(archive(path, source.port(), "Snapshot saved"));

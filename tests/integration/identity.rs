@@ -378,6 +378,7 @@ fn restored_data_does_not_give_way_to_a_copy_of_the_source() {
         let place = &cluster.members[at].place;
         let mut restore = common::ctl::without_timeouts();
         restore.args(["snapshot", "restore"]).arg(&backup).arg("--data-dir").arg(place.data());
+        restore.arg("--keep-revision");
         restore.args([format!("--name=m{at}"), format!("--initial-cluster={}", cluster.list)]);
         restore.arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{}", place.peer));
         common::ctl::output(&mut restore).expect("restored");

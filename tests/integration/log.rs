@@ -244,7 +244,10 @@ fn each_start_says_what_data_the_member_has() {
     let backup = place.directory.path().join("backup").display().to_string();
     let data_dir = format!("--data-dir={}", place.data().display());
     common::ctl::run(&[server.port()], &["snapshot", "save", &backup]).expect("saved");
-    common::ctl::run(&[server.port()], &["snapshot", "restore", &backup, &data_dir])
-        .expect("restored");
+    common::ctl::run(
+        &[server.port()],
+        &["snapshot", "restore", &backup, &data_dir, "--keep-revision"],
+    )
+    .expect("restored");
     assert_eq!(data(&Server::start_in(place, |_| ())), json!(["restored", 5, 5, 3]));
 }

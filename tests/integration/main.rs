@@ -6,7 +6,9 @@ mod common;
 
 mod abusive_clients;
 mod archive;
+mod archive_expected;
 mod archive_gaps;
+mod archive_users;
 mod auth;
 mod bad_input;
 mod blind_tools;
@@ -48,6 +50,7 @@ mod quota;
 mod random_workload;
 mod repair;
 mod restarts;
+mod restore_revision;
 mod restrictions;
 mod revisions;
 mod roster;

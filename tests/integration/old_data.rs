@@ -162,7 +162,11 @@ fn unpack_backup(release: &str, place: &ServerSetup) -> PathBuf {
 
 fn restore(backup: &Path, place: &ServerSetup) -> (ExitStatus, String) {
     let mut restore = Command::new(common::ctl::binary());
-    restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(place.data());
+    restore
+        .args(["snapshot", "restore", "--keep-revision"])
+        .arg(backup)
+        .arg("--data-dir")
+        .arg(place.data());
     Process::spawn(&mut restore).end()
 }
 

@@ -358,13 +358,14 @@ fn recover_names_the_best_survivor_and_asks_before_it_acts() {
         text.contains("The best survivor is m1") && text.contains("nothing was changed"),
         "{text}"
     );
-    for _ in 0..2 {
-        let text = recover(&[&behind, &best, "--yes"]).expect("recovered");
+    assert!(text.contains("does not prove that they have exited"), "{text}");
+    for bump_to in ["--bump-to=1000000", "--bump-to=2000000"] {
+        let text = recover(&[&behind, &best, "--yes", bump_to]).expect("recovered");
         assert!(text.contains("m1 is now the only member"), "{text}");
     }
     cluster.restart(1);
     cluster.wait_ready(1);
-    let raised = revision + 2_000_000_000_000;
+    let raised = 2_000_000;
     assert_eq!(Http::connect(ports[1]).put("next", "x").expect("a response"), Ok(raised + 1));
     let read = |revision| {
         let range = json!({ "key": b64("only"), "revision": revision });
@@ -415,7 +416,7 @@ fn a_recovery_by_root_keeps_the_leases_and_the_owner_of_the_files() {
         let changed = Command::new("chown").args(["-R", &USER.to_string(), &data]).status();
         assert!(changed.expect("chown").success());
     }
-    ctl::run(&[server.port()], &["recover", &data, "--yes"]).expect("recovered");
+    ctl::run(&[server.port()], &["recover", &data, "--yes", "--bump-to=1000"]).expect("recovered");
     if is_root {
         let others = Command::new("find").args([&data, "!", "-uid", &USER.to_string()]).output();
         assert_eq!(String::from_utf8_lossy(&others.expect("find").stdout), "");
@@ -425,5 +426,5 @@ fn a_recovery_by_root_keeps_the_leases_and_the_owner_of_the_files() {
     assert_eq!(server.call("/v3/lease/revoke", &json!({ "ID": 7 })).0, 200);
     server.crash();
     assert_eq!(server.get("leased"), None);
-    assert_eq!(server.put("next", "x"), 1_000_000_000_004);
+    assert_eq!(server.put("next", "x"), 1002);
 }

@@ -188,7 +188,8 @@ impl Trip {
                 let is_native = !by_etcdutl && self.random.one_in(2);
                 let alarm = |action| json!({ "action": action, "memberID": 1, "alarm": "NOSPACE" });
                 self.call("maintenance/alarm", alarm("ACTIVATE"));
-                self.traveler = start(restore(from, to_etcd, by_etcdutl, is_native, &[]));
+                let keep: &[&str] = if by_etcdutl { &[] } else { &["--keep-revision"] };
+                self.traveler = start(restore(from, to_etcd, by_etcdutl, is_native, keep));
                 self.call("kv/put", json!({ "key": b64("rejected") }));
                 self.call("maintenance/alarm", alarm("DEACTIVATE"));
                 return "restore";

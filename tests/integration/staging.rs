@@ -67,7 +67,7 @@ fn a_standby_that_is_killed_during_its_first_copy_starts_again() {
 
 #[test]
 fn a_backup_file_is_not_restored_with_the_point_of_an_archive() {
-    for flag in ["--at=2026-12-24T02:15:00Z", "--revision=2", "--keep-revision"] {
+    for flag in ["--at=2026-12-24T02:15:00Z", "--revision=2", "--take-users=later"] {
         for command in [["snapshot", "restore", "file"], ["cluster", "init", "--backup=file"]] {
             let error = ctl::output(ctl::without_timeouts().args(command).arg(flag));
             assert!(
@@ -76,4 +76,20 @@ fn a_backup_file_is_not_restored_with_the_point_of_an_archive() {
             );
         }
     }
+}
+
+/// etcd sends a snapshot without asking its peers.
+#[test]
+#[ignore = "needs an etcd"]
+fn a_backup_of_an_etcd_without_a_quorum_must_be_asked_for() {
+    let source = crate::follow::etcd();
+    let peer_urls = format!("--peer-urls=http://127.0.0.1:{}", crate::common::free_port());
+    wait_until("it has an absent voter", || {
+        ctl::run(&[source.port()], &["member", "add", "absent", &peer_urls]).is_ok()
+    });
+    let backup = source.place.directory.path().join("backup");
+    let mut save = ctl::command(&[source.port()], &["snapshot", "save", "--command-timeout=3s"]);
+    let error = ctl::output(save.arg(&backup)).expect_err("it has no quorum");
+    assert!(error.contains("--allow-stale") && !backup.exists(), "{error}");
+    ctl::output(save.arg("--allow-stale")).expect("saved");
 }

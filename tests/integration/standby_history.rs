@@ -39,7 +39,7 @@ fn restored_copy(port: u16) -> Server {
     });
     save.arg("--allow-stale");
     wait_until("it is saved", || ctl::output(&mut save).is_ok());
-    ctl::output(&mut crate::staging::restore(&backup, &place)).expect("restored");
+    ctl::output(crate::staging::restore(&backup, &place).arg("--keep-revision")).expect("restored");
     Server::start_in(place, |_| ())
 }
 
@@ -380,6 +380,9 @@ fn what_was_received_from_a_lost_source_is_in_the_backup() {
         lease(&source, "revoke", json!({ "ID": LEASE.to_string() }));
         None
     });
+    let stale = standby.place.directory.path().join("stale");
+    let error = crate::staging::save(standby.port(), &stale).expect_err("its source is down");
+    assert!(error.contains("--allow-stale"), "{error}");
     let read = json!({ "key": b64("leased"), "revision": last });
     let (_, response) = restored_copy(standby.port()).call("/v3/kv/range", &read);
     assert_eq!(number(&response["kvs"][0]["lease"]), LEASE, "{response}");

@@ -82,7 +82,7 @@ fn the_term_rises_when_a_backup_is_restored_again_with_the_same_flags() {
         for (at, member) in cluster.members.iter().enumerate() {
             let mut restore = ctl::command(&cluster.ports(), &["snapshot", "restore", backup]);
             restore.arg("--data-dir").arg(member.place.data()).arg(format!("--name=m{at}"));
-            restore.args(["--initial-cluster", &list.join(",")]);
+            restore.args(["--keep-revision", "--initial-cluster", &list.join(",")]);
             restore.args(["--initial-advertise-peer-urls", &urls[at]]);
             ctl::output(&mut restore).expect("restored");
         }

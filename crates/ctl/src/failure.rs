@@ -35,6 +35,9 @@ pub enum Failure {
     /// The server was unreachable or returned an error.
     #[error("{endpoint}: {source}")]
     Server { endpoint: String, source: client::Error },
+    /// A backup may lack acknowledged writes.
+    #[error("{0}")]
+    Stale(String),
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
     /// The object store was unreachable or returned an error.
@@ -165,7 +168,7 @@ impl Failure {
         match self {
             Failure::Command { code, .. } => *code,
             Failure::Rejected(_) | Failure::AlreadyPrinted | Failure::Io(_) => 1,
-            Failure::Server { .. } => 3,
+            Failure::Server { .. } | Failure::Stale(_) => 3,
             Failure::File { .. } | Failure::Bucket { .. } => 14,
             Failure::Occupied(_) | Failure::NotABackup { .. } => 15,
             Failure::Newer { .. } => 16,
@@ -178,7 +181,7 @@ impl Failure {
     pub fn etcd_code(&self) -> u8 {
         match self {
             Failure::Command { code, .. } => *code,
-            Failure::Server { .. } => Code::Interrupted as u8,
+            Failure::Server { .. } | Failure::Stale(_) => Code::Interrupted as u8,
             _ => Code::Error as u8,
         }
     }

@@ -15,6 +15,7 @@
 //! load, report       diagnostics; metrics parses /metrics, and links shows who reaches whom
 //! init               creates a cluster of waiting members
 //! recover            after the loss of a majority
+//! new_revision       the revision after a restore or a recovery
 //! probe, survey      what commands know about a member that seems down
 //! space              storage use by key prefix
 //! follow             standby status and takeover
@@ -43,6 +44,7 @@ mod args;
 mod event;
 mod flags;
 mod metrics;
+mod new_revision;
 mod paging;
 mod print;
 mod probe;

@@ -12,9 +12,9 @@ use cored_store::types::{Position, Revision};
 use crate::client::{Client, Endpoint};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
+use crate::new_revision::{self, REUSE_RISK};
 use crate::print::Outcome;
 use crate::probe::{self, describe, label};
-use crate::restore::{DEFAULT_BUMP, REUSE_RISK};
 use crate::survey::{ProbeResult, Seen, survey};
 use crate::terminal;
 
@@ -33,12 +33,15 @@ pub struct Recover {
     /// The member's --wal-dir, if it has one. Only with a single directory.
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// Do not ask before removing the other members.
+    /// Do not ask. You then vouch that the other members are stopped, which no probe can prove.
     #[arg(long)]
     yes: bool,
     /// Keep the revision and the history. Clients that have seen lost writes may then miss new ones.
     #[arg(long)]
     keep_revision: bool,
+    /// Raise the revision to this one [default: the time in microseconds].
+    #[arg(long, value_name = "REVISION", conflicts_with = "keep_revision")]
+    bump_to: Option<i64>,
 }
 
 impl Recover {
@@ -59,6 +62,15 @@ impl Recover {
         let (config, _) =
             cored_config::read(flags, [], 1).map_err(|_| Failure::bad_args("invalid directory"))?;
         Ok(Survivor::open(config)?)
+    }
+
+    /// By how much to raise the revision of `survivor`, unless it is kept.
+    fn bump(&self, survivor: &Survivor) -> Result<Option<i64>, Failure> {
+        if self.keep_revision {
+            return Ok(None);
+        }
+        let to = self.bump_to.map_or_else(new_revision::of_clock, Ok)?;
+        new_revision::bump(survivor.history_end().1.revision.0, to).map(Some)
     }
 
     async fn continue_alone(&self, context: &Context) -> Outcome {
@@ -97,16 +109,19 @@ impl Recover {
                 "{name} is a cluster of its own already, but another directory has a later epoch or a higher revision. Pass only the one to keep"
             )));
         }
+        // This fails before anything is changed.
+        self.bump(&best)?;
         if !others.is_empty() {
-            ensure_stopped(context, &others, best.identity().cluster).await?;
+            ensure_none_responds(context, &others, best.identity().cluster).await?;
             let names = others.iter().map(label).collect::<Vec<_>>().join(", ");
             out.line(format_args!(
                 "The best survivor is {name}. {}",
                 possible_loss(best.history_end().1.revision.0)
             ))?;
             out.flush()?;
-            let question =
-                format!("Remove {names} from the cluster, and let {name} continue alone?");
+            let question = format!(
+                "Have you stopped {names}? Remove them from the cluster, and let {name} continue alone?"
+            );
             terminal::confirm(self.yes, &question)?;
         } else if !self.keep_revision {
             // An earlier run may have been interrupted before it raised the revision.
@@ -115,10 +130,11 @@ impl Recover {
         }
         // Also a single member gets a new incarnation ID, because its directory may be an older copy.
         let best = best.continue_alone()?;
-        if self.keep_revision {
-            eprintln!("Warning: the revisions of lost writes will be used again: {REUSE_RISK}.");
-        } else {
-            raise_revision(context, best)?;
+        match self.bump(&best)? {
+            Some(bump) => raise_revision(context, best, bump)?,
+            None => {
+                eprintln!("Warning: the revisions of lost writes will be used again: {REUSE_RISK}.")
+            }
         }
         out.line(format_args!(
             "{name} is now the only member. Start it with its usual flags, then add members with `coredctl member add`.\n\
@@ -128,8 +144,8 @@ impl Recover {
     }
 }
 
-fn raise_revision(context: &Context, survivor: Survivor) -> Outcome {
-    let raised = survivor.raise_revision(DEFAULT_BUMP).inspect_err(|_| {
+fn raise_revision(context: &Context, survivor: Survivor, bump: i64) -> Outcome {
+    let raised = survivor.raise_revision(bump).inspect_err(|_| {
         eprintln!(
             "The revision was not raised. Run this again, if necessary with --keep-revision."
         );
@@ -164,8 +180,8 @@ fn possible_loss(revision: i64) -> String {
 }
 
 /// Fails if anything accepts connections at a member's peer URL, or a member responds to clients.
-/// Otherwise prints what it has seen.
-async fn ensure_stopped(context: &Context, members: &[Member], cluster_id: u64) -> Outcome {
+/// Otherwise prints what it has seen, which is no proof: only the operator knows that they are stopped.
+async fn ensure_none_responds(context: &Context, members: &[Member], cluster_id: u64) -> Outcome {
     let client = context.client()?;
     let timeout = client.settings().dial_timeout;
     for (member, url) in
@@ -186,7 +202,11 @@ async fn ensure_stopped(context: &Context, members: &[Member], cluster_id: u64) 
     if let Some(alive) = seen.iter().find(|it| it.may_serve() || it.has_no_quorum()) {
         return Err(Failure::Rejected(format!("a member may still be running: {alive}")));
     }
-    context.out.lines(&seen)
+    context.out.lines(&seen)?;
+    context.out.line(
+        "No other member responds here. That does not prove that they have exited, because a firewall \
+         rejects or drops connections too. If a majority is still running, there will be two clusters.",
+    )
 }
 
 /// Fails if a survivor hears one of the `members` that is not `running`.

@@ -14,19 +14,11 @@ use cored_store::mvcc::build::BulkBuild;
 use cored_store::mvcc::checkpoint::{Contents, ValueSettings};
 use cored_store::types::Revision;
 
-use super::archive::{LaterChanges, MergedKeys, RestorePoint};
+use super::archive::{LaterChanges, MergedKeys, RestorePoint, TakeUsers};
 use super::backup::Backup;
 use super::failure::Failure;
 use super::file::{BackupFile, Kind};
-use super::native;
-
-/// How far a recovery raises the revision by default, so that it exceeds any that clients have seen.
-/// A million writes a second would take eleven days for that.
-pub const DEFAULT_BUMP: i64 = 1_000_000_000_000;
-
-/// What happens if revisions are used a second time.
-pub const REUSE_RISK: &str = "a client that has seen later revisions can miss changes without \
-    noticing, when it resumes a watch or trusts its cache";
+use super::{native, new_revision};
 
 /// The flags that [`restore`] itself needs.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +29,15 @@ pub struct Options {
     /// Accept a file without a valid checksum, such as one copied from an etcd data directory.
     #[arg(long)]
     pub skip_hash_check: bool,
-    /// Increase the revision by this amount, so that it exceeds any that clients have seen.
+    /// Raise the revision to this one and compact the history, which ends old watches with an error.
+    /// Members that are restored separately need the same one [default: the time in microseconds].
+    #[arg(long, value_name = "REVISION", conflicts_with_all = ["bump_revision", "mark_compacted"])]
+    pub bump_to: Option<i64>,
+    /// Keep the revision and the history, as etcdutl does. Clients that have seen later revisions may
+    /// then miss changes.
+    #[arg(long, conflicts_with_all = ["bump_to", "bump_revision"])]
+    pub keep_revision: bool,
+    /// Raise the revision by this amount instead. The result must exceed any that clients have seen.
     #[arg(long, default_value_t = 0)]
     pub bump_revision: u64,
     /// Mark everything up to the increased revision as compacted. Required with --bump-revision.
@@ -46,6 +46,9 @@ pub struct Options {
     /// Do not restore users and roles.
     #[arg(long)]
     pub without_auth: bool,
+    /// Which users and roles to restore if the archive does not know those of the point.
+    #[arg(long, value_name = "WHICH", requires = "archive", conflicts_with = "file")]
+    pub take_users: Option<TakeUsers>,
 }
 
 /// Claims the directories of `config`, which must have no data. From now on, no member starts on them
@@ -125,18 +128,19 @@ fn changed(
         backup.control.leases = later.leases(file, &backup)?;
         // The archive does not record when the alarms of its snapshot were cleared.
         backup.control.alarms = Default::default();
-        let restored = point.users(&backup)?;
-        restored.users.apply_to(&mut backup);
-        if let Some(warning) = restored.warning {
-            eprintln!("Warning: {warning}.");
-        }
+        let choice =
+            if options.without_auth { Some(TakeUsers::Earlier) } else { options.take_users };
+        point.users(&backup)?.choose(point.revision, choice)?.apply_to(&mut backup);
     }
     backup.revision = backup.revision.max(later.revision);
     if options.without_auth {
         backup.control.auth = Default::default();
     }
-    let bumped =
-        backup.bumped(options.bump_revision).filter(|b| b.revision < Revision::RESTORE_LIMIT);
+    let bump = match options.bump_to {
+        Some(revision) => new_revision::bump(backup.revision.0, revision)?.cast_unsigned(),
+        None => options.bump_revision,
+    };
+    let bumped = backup.bumped(bump).filter(|b| b.revision < Revision::RESTORE_LIMIT);
     bumped.ok_or_else(|| Failure::Rejected("the resulting revision is too large".into()))
 }
 

@@ -10,14 +10,14 @@ use cored_proto::etcdserverpb::{MemberListRequest, SnapshotRequest, StatusReques
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::archive::{self, Choice, Found, RestoreTarget};
+use crate::archive::{self, Choice, RestoreTarget};
 use crate::bucket::BucketFlags;
 use crate::client::Client;
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::kv::exactly;
+use crate::new_revision::{self, REUSE_RISK};
 use crate::print::Outcome;
-use crate::restore::{DEFAULT_BUMP, REUSE_RISK};
 use crate::survey::{ProbeResult, survey};
 use crate::{Name, restore, save, status, verify};
 
@@ -32,7 +32,8 @@ pub enum Snapshot {
         /// Use cored's native format, which is faster for a large store but unreadable by etcd.
         #[arg(long)]
         native: bool,
-        /// Accept a backup that may lack the latest writes. It needs no quorum.
+        /// Accept a backup that may lack acknowledged writes. Without a quorum, a cored still rejects
+        /// the request if it cannot check the caller, and the error says what to do then.
         #[arg(long)]
         allow_stale: bool,
         #[command(flatten)]
@@ -66,28 +67,14 @@ impl Snapshot {
         match self {
             Snapshot::Save { words, native, allow_stale, bucket } => {
                 let [file] = exactly(&words, "snapshot save expects one argument <filename>")?;
-                let client = choose_member(context.client()?, name).await?;
+                let client = choose_member(context.client()?, name, allow_stale).await?;
                 let request =
                     SnapshotRequest { cored_native: native, cored_allow_stale: allow_stale };
-                let save = async {
-                    match bucket.object(file)? {
-                        Some((to, name)) => {
-                            save::save_to_bucket(&client, request, &to, &name).await
-                        }
-                        None => save::save(&client, request, file).await,
-                    }
-                };
-                let saved = if context.has_command_timeout() {
-                    tokio::time::timeout(client.settings().command_timeout, save).await
-                } else {
-                    Ok(save.await)
-                };
-                let timed_out = |_| Failure::new(Code::Interrupted, "context deadline exceeded");
-                let version = match saved.map_err(timed_out).flatten() {
+                let version = match save_to(&context, &client, request, &bucket, file).await {
                     Ok(version) => version,
                     Err(failure) => return Err(advise_survivor(&client, failure).await),
                 };
-                if native {
+                if native && !allow_stale {
                     save::report_backup(&client).await;
                 }
                 out.line(format_args!("Snapshot saved at {}", file.display()))?;
@@ -105,8 +92,7 @@ impl Snapshot {
             }
             Snapshot::Restore(restore) => {
                 let config = restore.config()?;
-                let restored =
-                    restore.source.restore(restore.file.as_deref(), &config, name).await?;
+                let restored = restore.run(&config, name).await?;
                 let text = format!("Restored into {}: {restored}", config.data_dir.display());
                 // etcdutl prints nothing.
                 match name {
@@ -125,6 +111,35 @@ impl Snapshot {
     }
 }
 
+/// Saves a backup to a file or an object, and returns the server's storage version.
+async fn save_to(
+    context: &Context,
+    client: &Client,
+    request: SnapshotRequest,
+    bucket: &BucketFlags,
+    file: &Path,
+) -> Result<String, Failure> {
+    let object = bucket.object(file)?;
+    let acknowledged = if request.cored_allow_stale {
+        None
+    } else {
+        Some(save::acknowledged(client, request).await?)
+    };
+    let save = async {
+        match object {
+            Some((to, name)) => {
+                save::save_to_bucket(client, request, acknowledged, &to, &name).await
+            }
+            None => save::save(client, request, acknowledged, file).await,
+        }
+    };
+    if !context.has_command_timeout() {
+        return save.await;
+    }
+    let saved = tokio::time::timeout(client.settings().command_timeout, save).await;
+    saved.map_err(|_| Failure::new(Code::Interrupted, "context deadline exceeded"))?
+}
+
 /// A caller who cannot log in without a quorum never gets the member's own advice.
 async fn advise_survivor(client: &Client, failure: Failure) -> Failure {
     let settings = client.settings();
@@ -140,8 +155,8 @@ async fn advise_survivor(client: &Client, failure: Failure) -> Failure {
 }
 
 /// Of several endpoints, returns a client of the first whose member is up to date. Without a quorum
-/// none is, but a backup is then needed most, so this returns the one that has applied the most.
-async fn choose_member(client: Client, name: Name) -> Result<Client, Failure> {
+/// none is. With `allow_stale`, this then returns the one that has applied the most.
+async fn choose_member(client: Client, name: Name, allow_stale: bool) -> Result<Client, Failure> {
     let endpoints = &client.settings().endpoints;
     if endpoints.len() == 1 {
         return Ok(client);
@@ -161,7 +176,7 @@ async fn choose_member(client: Client, name: Name) -> Result<Client, Failure> {
             _ => may_lag = true,
         }
     }
-    if may_lag {
+    if may_lag && allow_stale {
         eprintln!(
             "Warning: no member confirms that it has a quorum, so the latest writes may be missing."
         );
@@ -227,7 +242,7 @@ pub struct Restore {
 }
 
 /// What to restore, except for the backup file, which is the argument `file` of the command.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct Source {
     /// Restore from the directory or s3:// URL of `coredctl archive` instead of a backup file.
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
@@ -245,10 +260,6 @@ pub struct Source {
     /// Restore the archive to this revision.
     #[arg(long, requires = "archive", conflicts_with_all = ["at", "file"])]
     revision: Option<i64>,
-    /// Keep the revision and the history of an archive, instead of raising the revision. Clients
-    /// that have seen later revisions may then miss changes.
-    #[arg(long, requires = "archive", conflicts_with_all = ["bump_revision", "file"])]
-    keep_revision: bool,
     #[command(flatten)]
     pub options: restore::Options,
     #[command(flatten)]
@@ -259,9 +270,30 @@ impl Source {
     pub fn has_options(&self) -> bool {
         self.options != restore::Options::default() || self.bucket != BucketFlags::default()
     }
+
+    /// Whether no flag says what becomes of the revision.
+    fn takes_revision_from_clock(&self) -> bool {
+        let options = &self.options;
+        !options.keep_revision
+            && options.bump_to.is_none()
+            && options.bump_revision == 0
+            && !options.mark_compacted
+    }
 }
 
 impl Restore {
+    async fn run(&self, config: &Config, name: Name) -> Result<String, Failure> {
+        let mut source = self.source.clone();
+        if source.takes_revision_from_clock() {
+            if name != Name::Coredctl && source.archive.is_none() {
+                source.options.keep_revision = true;
+            } else if config.initial_cluster.len() > 1 {
+                return Err(new_revision::must_be_chosen());
+            }
+        }
+        source.restore(self.file.as_deref(), config, name).await
+    }
+
     fn config(&self) -> Result<Config, Failure> {
         config_of(self.server_flags())
     }
@@ -331,31 +363,32 @@ impl Source {
             (_, Some(revision)) => RestoreTarget::Revision(revision),
             (None, None) => RestoreTarget::End,
         };
-        let mut options = self.options.clone();
         let mut point = None;
+        let mut highest_revision = 0;
         let backup;
         let file = if let Some(archive) = &self.archive {
             let incarnation = self.incarnation.as_deref();
             let choice = Choice { incarnation, target, salvage: self.salvage };
             let found = archive::find(archive, &self.bucket, choice).await?;
-            if !self.keep_revision && options.bump_revision == 0 {
-                options.bump_revision = default_bump(&found);
-                options.mark_compacted = true;
-            }
+            highest_revision = found.highest_revision;
             point = Some(found.point);
             &point.as_ref().expect("it was just set").snapshot
         } else {
             backup = self.bucket.open_backup(file.expect("clap requires one or --archive")).await?;
             &backup
         };
+        let mut options = self.options.clone();
+        if self.takes_revision_from_clock() {
+            options.bump_to = Some(new_revision::of_clock()?);
+        }
+        if let Some(revision) = options.bump_to {
+            new_revision::bump(highest_revision, revision)?;
+        }
         let restored = restore::restore(file, point.as_ref(), stage.config(), &options)?;
         stage.commit()?;
         // etcdutl does the same silently.
-        if options.bump_revision == 0 && name == Name::Coredctl {
-            eprintln!(
-                "Warning: later revisions will be used again: {REUSE_RISK}. Restart such clients, or \
-                 restore with --bump-revision {DEFAULT_BUMP} --mark-compacted."
-            );
+        if options.keep_revision && name == Name::Coredctl {
+            eprintln!("Warning: later revisions will be used again: {REUSE_RISK}.");
         }
         // Only a warning, because the member often has another limit than this command.
         let needed = cored_disk::sizing::memory_to_write(restored.index_bytes);
@@ -368,21 +401,16 @@ impl Source {
         }
         let cluster = restored.cluster;
         let member = restored.member;
-        let at = match (point, options.bump_revision) {
-            (None, _) => String::new(),
-            (Some(point), 0) => format!("revision {}, ", point.revision),
-            (Some(point), bump) => format!("revision {}, raised by {bump}, ", point.revision),
+        let at = match (point.map(|it| it.revision), options.bump_to, options.bump_revision) {
+            (None, None, _) => String::new(),
+            (None, Some(to), _) => format!("revision raised to {to}, "),
+            (Some(revision), Some(to), _) => format!("revision {revision}, raised to {to}, "),
+            (Some(revision), None, 0) => format!("revision {revision}, "),
+            (Some(revision), None, by) => format!("revision {revision}, raised by {by}, "),
         };
         let auth = if restored.is_auth_enabled { "enabled" } else { "disabled" };
         Ok(format!("{at}cluster {cluster:x}, member {member:x}, authentication {auth}"))
     }
-}
-
-/// A bump that takes the point beyond the archive's end, even if the source was restored in between.
-/// It does not change while the archive grows, so all members get the same.
-fn default_bump(found: &Found) -> u64 {
-    let bumps = 1 + found.highest_revision / DEFAULT_BUMP - found.point.revision / DEFAULT_BUMP;
-    bumps.saturating_mul(DEFAULT_BUMP).cast_unsigned()
 }
 
 fn time_ms(text: &str) -> Result<i64, String> {

@@ -113,7 +113,8 @@ impl feed::Session for Session {
         let client = Rc::clone(&self.source.client);
         let (mut sender, download) = futures_channel::oneshot::channel();
         let saved = async move {
-            match save::save(&client, cored_client::snapshot::NATIVE, &path).await {
+            // The feed checks the snapshot's revision.
+            match save::save(&client, cored_client::snapshot::NATIVE, None, &path).await {
                 Err(Failure::Server { source, .. }) => return Err(source.into()),
                 saved => saved?,
             };

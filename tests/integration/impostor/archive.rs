@@ -140,6 +140,7 @@ impl World {
         let mut restore = coredctl();
         restore.args(["snapshot", "restore", "--lanes=2", &incarnation, "--archive"]).arg(archive);
         restore.args(&self.founder).arg("--data-dir").arg(host.place.data());
+        restore.args(output.contains("are unknown").then_some("--take-users=earlier"));
         let compared = match ctl::output(&mut restore) {
             Ok(_) => {
                 host.start_alone();

@@ -165,7 +165,10 @@ impl World {
             Impostor::Restored => {
                 let backup = self.save_backup();
                 let mut restore = coredctl();
-                restore.args(["snapshot", "restore", "--lanes=2"]).arg(backup).args(&self.founder);
+                restore
+                    .args(["snapshot", "restore", "--lanes=2", "--keep-revision"])
+                    .arg(backup)
+                    .args(&self.founder);
                 restore.args(visit.is_strangers.then_some("--without-auth"));
                 ctl::output(restore.arg("--data-dir").arg(host.place.data())).expect("restored");
             }

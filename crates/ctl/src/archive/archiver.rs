@@ -15,10 +15,11 @@ use cored_follow::{Error, Remote as _, all};
 use cored_proto::etcdserverpb::StatusRequest;
 use cored_store::types::Revision;
 use futures_lite::future::or;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::chain::{self, Chain};
-use super::recorder::Recorder;
+use super::changes::Moment;
+use super::recorder::{Recorder, now_ms};
 use super::report::Freshness;
 use super::restore_point::RestorePoint;
 use super::target::RestoreTarget;
@@ -29,9 +30,12 @@ use crate::client::{Client, Error as CallError};
 use crate::failure::Failure;
 use crate::print::{Outcome, Printer};
 use crate::process;
-use crate::source::{Source, is_transient};
+use crate::source::{Session, Source, is_transient};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// An etcd writes a Raft entry for each check of its users, so its revisions are collected for this long.
+const ETCD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a stopping archiver keeps uploading. Kubernetes kills it after 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -266,17 +270,25 @@ impl Archiver<'_> {
         let recorder = self.recorder.get_or_insert_with(begin);
         let mut feed = Feed::open(session, recorder).await?;
         recorder.note_connected(feed.opened_at);
+        let is_etcd = self.chain.source.incarnation == 0;
+        let mut next_check = Instant::now();
         loop {
-            let work = feed.wait().await?;
-            let mut status = None;
-            if let Work::Poll = work {
-                recorder.before_poll()?;
-                if self.chain.source.incarnation == 0 {
-                    status = Some(feed.source().call(&StatusRequest {}).await?);
+            if let Work::Apply(first) = feed.wait().await? {
+                if is_etcd && recorder.users_to_check(Revision(first.revision)).is_some() {
+                    sleep_until(next_check).await;
+                    next_check = Instant::now() + ETCD_CHECK_INTERVAL;
                 }
+                let batch = feed.prepare(first).await?;
+                // If this fails, the archive ends before the batch, with users that are known.
+                check_users(feed.source(), recorder, batch.last).await?;
+                feed.deliver(batch, recorder).await?;
+                continue;
             }
+            recorder.before_poll()?;
+            let status =
+                if is_etcd { Some(feed.source().call(&StatusRequest {}).await?) } else { None };
             let began = Instant::now();
-            let Some(polled) = feed.perform(work, recorder).await? else { continue };
+            let polled = feed.poll(recorder).await?;
             if !std::mem::replace(&mut self.is_connected, true) {
                 let next = recorder.revision().0 + 1;
                 self.out.line_now(format_args!("Archiving from revision {next}"))?;
@@ -290,6 +302,9 @@ impl Archiver<'_> {
                 self.freshness.note_restorable(revision);
                 self.before_gap = None;
             }
+            // The poll may have delivered a snapshot, whose users are older than the last revision.
+            let last = recorder.revision();
+            check_users(feed.source(), recorder, last).await?;
         }
     }
 
@@ -311,4 +326,19 @@ impl Archiver<'_> {
              its own subdirectory"
         )))
     }
+}
+
+/// Finds out whether the source still has the recorded users now that it has written `revision`, unless
+/// that is known. One check covers all revisions that the source has by then, and so a whole backlog.
+async fn check_users(
+    source: &Session,
+    recorder: &mut Recorder<'_>,
+    revision: Revision,
+) -> Result<(), Error> {
+    let Some(users) = recorder.users_to_check(revision) else { return Ok(()) };
+    let time_ms = now_ms();
+    let check = feed::check_users(source, users).await?;
+    let revision = revision.max(check.after).0;
+    recorder.note_users(check.has_users, Moment { revision, time_ms });
+    Ok(())
 }

@@ -79,42 +79,11 @@ pub async fn list(bucket: &Bucket) -> Result<Vec<Chain<'_>>, Failure> {
     Ok(chains)
 }
 
-/// The objects that are not needed to restore to `keep` before the latest snapshot: the older ones of
-/// the chain of `source`, and other chains as a whole.
-///
-/// The time between two snapshots counts as `interval` at most. A clock that jumps ahead, or an
-/// archiver that was stopped for long, thus expires no more than one snapshot.
-pub fn expired(
-    chains: &[Chain<'_>],
-    source: ClusterIdentity,
-    keep: Duration,
-    interval: Duration,
-) -> Vec<String> {
-    let mut times: Vec<_> = chains.iter().flat_map(|it| it.snapshots.values().copied()).collect();
-    times.sort_unstable();
-    let Some(mut oldest) = times.pop() else { return Vec::new() };
-    let mut age = Duration::ZERO;
-    while age < keep {
-        let Some(earlier) = times.pop() else { return Vec::new() };
-        age += oldest.duration_since(earlier).unwrap_or_default().min(interval);
-        oldest = earlier;
-    }
-    let mut expired = Vec::new();
-    for chain in chains {
-        let mut first_kept = 0;
-        if chain.source == source {
-            for (name, _) in chain.snapshots.iter().take_while(|(_, saved)| **saved <= oldest) {
-                first_kept = name.number;
-            }
-        } else if chain.written < oldest {
-            first_kept = i64::MAX;
-        }
-        // Snapshots go first, so that an interrupted deletion leaves none without its changes.
-        let snapshots = chain.snapshots.keys().take_while(|name| name.number < first_kept);
-        expired.extend(snapshots.map(|name| chain.snapshot_object(*name)));
-        expired.extend(chain.changes.range(..first_kept).map(|it| chain.changes_object(*it)));
-    }
-    expired
+/// The names of the objects that [`Chain::expired`] has found.
+#[derive(Debug, Default)]
+pub struct Expired {
+    pub snapshots: Vec<String>,
+    pub changes: Vec<String>,
 }
 
 impl<'a> Chain<'a> {
@@ -140,6 +109,32 @@ impl<'a> Chain<'a> {
     pub fn last_number(&self) -> i64 {
         let of_snapshot = self.snapshots.keys().next_back().map_or(0, |name| name.number);
         of_snapshot.max(self.changes.last().copied().unwrap_or(0))
+    }
+
+    /// The objects that are not needed to restore to `keep` before the snapshot `latest`.
+    ///
+    /// The time between two snapshots counts as `interval` at most. A clock that jumps ahead, or an
+    /// archiver that was stopped for long, thus expires no more than one snapshot. For the same reason,
+    /// a chain never expires another: its source may be an empty cluster that has replaced a lost one.
+    pub fn expired(&self, latest: SnapshotName, keep: Duration, interval: Duration) -> Expired {
+        let mut snapshots = self.snapshots.range(..=latest).rev();
+        let Some((mut oldest, mut saved)) = snapshots.next() else { return Expired::default() };
+        let mut age = Duration::ZERO;
+        while age < keep {
+            let Some((name, earlier)) = snapshots.next() else { return Expired::default() };
+            age += saved.duration_since(*earlier).unwrap_or_default().min(interval);
+            oldest = name;
+            saved = earlier;
+        }
+        let snapshots = self.snapshots.keys().take_while(|name| name.number < oldest.number);
+        Expired {
+            snapshots: snapshots.map(|name| self.snapshot_object(*name)).collect(),
+            changes: self
+                .changes
+                .range(..oldest.number)
+                .map(|it| self.changes_object(*it))
+                .collect(),
+        }
     }
 
     /// Reads the change files from the number `first` on. The caller must check their links.

@@ -5,7 +5,7 @@
 //! offset  size  field, little-endian
 //!      0     8  magic        "coredchg"
 //!      8     4  crc32c       over bytes 12..48; at this offset in every version
-//!     12     4  version      3
+//!     12     4  version      4, or 3 if release 0.7 or 0.8 wrote it
 //!     16     8  cluster      ID of the source
 //!     24     8  first        the first revision
 //!     32     8  number       in the file's name
@@ -31,6 +31,7 @@
 //! | 6 | the first record | the SHA-256 of the previous file, or zeros at the start of a [run](super::chain) |
 //! | 7 | they have changed, during `revision` or later | the last time at which they had not, 8 bytes |
 //! | 8 | a snapshot at `revision` | the number in its name, 8 bytes, and its SHA-256 |
+//! | 9 | from version 4 on: the source still had the recorded users after it had written `revision` | the last time at which it had them, 8 bytes |
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -52,7 +53,8 @@ use crate::failure::Failure;
 use crate::file;
 
 const MAGIC: &[u8; 8] = b"coredchg";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
+const OLDEST_VERSION: u32 = 3;
 const HEADER_BYTES: usize = 48;
 const RECORD_BYTES: usize = 32;
 
@@ -78,6 +80,7 @@ pub enum Kind {
     Link = 6,
     UsersChanged = 7,
     Snapshot = 8,
+    UsersConfirmed = 9,
 }
 
 /// A point in the source's history.
@@ -86,6 +89,16 @@ pub struct Moment {
     pub revision: i64,
     /// Milliseconds since the Unix epoch, by the archiver's clock.
     pub time_ms: i64,
+}
+
+impl Moment {
+    /// The later revision and the later time of the two.
+    pub fn max(self, other: Moment) -> Moment {
+        Moment {
+            revision: self.revision.max(other.revision),
+            time_ms: self.time_ms.max(other.time_ms),
+        }
+    }
 }
 
 pub fn show_time(time_ms: i64) -> String {
@@ -128,14 +141,20 @@ impl<'a> Record<'a> {
         LeaseTtl { id: LeaseId(number(self.content, 0)), ttl_s: number(self.content, 8) }
     }
 
-    /// The moment after which the users have changed, according to a record that says so.
-    pub fn changed_after(&self) -> Moment {
+    /// The last moment at which the source had the recorded users, according to a record that confirms
+    /// them or says that they have changed.
+    pub fn users_confirmed(&self) -> Moment {
         Moment { revision: self.revision, time_ms: number(self.content, 0) }
     }
 
     /// Whether the archiver may have been disconnected before this record.
     pub fn ends_absence(&self) -> bool {
         self.kind == Kind::Latest && self.content.is_empty()
+    }
+
+    /// Whether a poll has written this record, to say that the archiver was behind.
+    pub fn is_poll_ahead(&self) -> bool {
+        self.kind == Kind::Latest && !self.content.is_empty() && number(self.content, 0) == 0
     }
 
     /// Whether the archiver was stalled at `time_ms`, and until this record.
@@ -197,6 +216,8 @@ pub struct ChangeFile {
     /// At least by how much an etcd's Raft index has exceeded its revision. One entry makes at most one
     /// revision, so this never falls within one history.
     pub spare_entries: Option<i64>,
+    /// Whether its version has [`Kind::UsersConfirmed`].
+    pub confirms_users: bool,
     previous: Hash,
     hash: Hash,
 }
@@ -214,8 +235,10 @@ impl ChangeFile {
             return Err(corrupt("header checksum mismatch"));
         }
         let version = number_32(&bytes, 12);
-        if version != VERSION {
-            let why = format!("it has version {version}; this release reads only {VERSION}");
+        if !(OLDEST_VERSION..=VERSION).contains(&version) {
+            let why = format!(
+                "it has version {version}; this release reads {OLDEST_VERSION} to {VERSION}"
+            );
             return Err(Failure::Newer { path, why });
         }
         let first = number(&bytes, 24);
@@ -237,7 +260,7 @@ impl ChangeFile {
                 }
                 Kind::Lease => validate::lease(record.lease().id, record.lease().ttl_s).is_ok(),
                 Kind::Snapshot => record.reference().is_some() && record.revision <= last,
-                Kind::Latest | Kind::Users | Kind::UsersChanged => true,
+                Kind::Latest | Kind::Users | Kind::UsersChanged | Kind::UsersConfirmed => true,
                 Kind::Link => false,
                 Kind::End if rest.is_empty() => break record,
                 Kind::End => false,
@@ -260,6 +283,7 @@ impl ChangeFile {
             created_ms: link.time_ms,
             ended_ms,
             spare_entries,
+            confirms_users: version > OLDEST_VERSION,
             previous,
             hash: Sha256::digest(&bytes).into(),
             path,
@@ -309,6 +333,7 @@ fn take_record<'a>(rest: &mut &'a [u8]) -> Option<Record<'a>> {
         6 => Kind::Link,
         7 => Kind::UsersChanged,
         8 => Kind::Snapshot,
+        9 => Kind::UsersConfirmed,
         _ => return None,
     };
     if number_32(bytes, 0) != crc32c::crc32c(&bytes[4..]) {
@@ -415,6 +440,11 @@ impl Writer {
     pub fn users_changed(&mut self, after: Moment, time_ms: i64) {
         let at = Moment { revision: after.revision, time_ms };
         self.append(Kind::UsersChanged, at, |out| out.extend(after.time_ms.to_le_bytes()));
+    }
+
+    pub fn users_confirmed(&mut self, until: Moment) {
+        let at = Moment { revision: until.revision, time_ms: self.last_time_ms };
+        self.append(Kind::UsersConfirmed, at, |out| out.extend(until.time_ms.to_le_bytes()));
     }
 
     pub fn reference(&mut self, reference: &Reference) {

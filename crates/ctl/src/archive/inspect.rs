@@ -64,8 +64,8 @@ async fn inspect(chains: &[Chain<'_>], verifies: bool, out: &Printer) -> Outcome
         contents.show(chain, out)?;
         if verifies {
             let end = search::find(chain, RestoreTarget::End, false).await?;
-            if let Some(warning) = end.users(&end.snapshot.backup()?)?.warning {
-                eprintln!("Warning: {warning}.");
+            if let Some(text) = end.users(&end.snapshot.backup()?)?.explain(end.revision) {
+                eprintln!("Warning: at the end of the archive, {text}");
             }
         }
     }

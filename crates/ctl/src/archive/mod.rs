@@ -32,7 +32,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use futures_lite::future::or;
 
 use crate::bucket::BucketFlags;
@@ -45,6 +45,7 @@ use report::Freshness;
 pub use restore_point::{LaterChanges, RestorePoint};
 pub use target::RestoreTarget;
 use upload::Schedule;
+pub use users::TakeUsers;
 
 /// Archives a cluster's snapshots and all changes, for `snapshot restore --archive`.
 ///
@@ -54,11 +55,12 @@ use upload::Schedule;
 #[command(subcommand_negates_reqs = true)]
 pub struct Archive {
     #[command(subcommand)]
-    inspect: Option<inspect::Inspect>,
+    command: Option<Command>,
     /// The archive: a directory, or s3://BUCKET/PREFIX with the AWS_* variables.
     #[arg(value_name = "DIR", required = true)]
     path: Option<PathBuf>,
-    /// How far back restores must remain possible, such as 7d or 12h [default: keep everything].
+    /// How far back restores must remain possible, such as 7d or 12h. It deletes no file of
+    /// another incarnation [default: keep everything].
     #[arg(long, value_parser = days, value_name = "DURATION")]
     keep: Option<Duration>,
     /// Interval between snapshots. Heavy write load triggers additional ones.
@@ -66,6 +68,17 @@ pub struct Archive {
     snapshot_every: Duration,
     #[command(flatten)]
     bucket: BucketFlags,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    #[command(flatten)]
+    Inspect(inspect::Inspect),
+    /// Tells the cluster to expect no archiver any more, which clears the condition backup_old.
+    ///
+    /// Stop the archiver first, because the cluster expects any archiver that reports to it. No file is
+    /// deleted.
+    GiveUp,
 }
 
 /// Parses a Go duration or a number of days, such as `7d`.
@@ -80,8 +93,12 @@ impl Archive {
     /// Archives until the process is interrupted. Fails if the source denies access, has another history
     /// or was replaced, if another archiver writes, or if a file cannot be written.
     pub async fn run(self, context: Context) -> Outcome {
-        if let Some(inspect) = self.inspect {
-            return inspect.run(&self.bucket, &context.out).await;
+        match self.command {
+            Some(Command::Inspect(inspect)) => {
+                return inspect.run(&self.bucket, &context.out).await;
+            }
+            Some(Command::GiveUp) => return report::give_up(&context).await,
+            None => {}
         }
         let schedule = Schedule { keep: self.keep, snapshot_every: self.snapshot_every };
         let client = Rc::new(context.client()?);

@@ -1,15 +1,17 @@
 //! Tells the source's members how current the archive is. They have the condition `backup_old` if it
-//! is behind, or if these reports stop.
+//! is behind, or if these reports stop, until `archive give-up`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use cored_proto::coredpb::ReportBackupRequest;
+use cored_proto::coredpb::{GiveUpArchiveRequest, ReportBackupRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
+use crate::flags::Context;
+use crate::print::Outcome;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -84,4 +86,9 @@ impl Freshness {
         let _: Vec<()> = cored_follow::all(client.settings().endpoints.iter().map(&report)).await;
         unreachable!("a client has an endpoint")
     }
+}
+
+pub async fn give_up(context: &Context) -> Outcome {
+    context.client()?.call(&GiveUpArchiveRequest {}).await?;
+    context.out.line("The cluster no longer expects an archiver.")
 }

@@ -27,7 +27,7 @@ pub struct RestorePoint {
     pub(super) changes: Vec<ChangeFile>,
     pub(super) target: RestoreTarget,
     /// Those from before a gap, if this point lies between that and the next snapshot.
-    pub(super) earlier_users: Option<Users>,
+    pub(super) earlier_users: Option<RestoredUsers>,
 }
 
 impl RestorePoint {
@@ -50,12 +50,13 @@ impl RestorePoint {
 
     /// The users, roles and limits at this point. `snapshot` is the content of its snapshot.
     pub fn users(&self, snapshot: &Backup) -> Result<RestoredUsers, Failure> {
-        if let Some(users) = self.earlier_users.clone() {
-            let warning =
-                "users, roles and limits are those from before the gap, and may have changed";
-            return Ok(RestoredUsers { users, warning: Some(warning.to_owned()) });
+        let saved = Users::of(snapshot);
+        if let Some(earlier) = &self.earlier_users
+            && earlier.users != saved
+        {
+            return Ok(earlier.clone().changed_to(saved, self.name.revision));
         }
-        Users::of(snapshot).at(self.target, self.name, &self.changes)
+        saved.at(self.target, self.revision, self.name, &self.changes)
     }
 
     /// The changes between the snapshot and this point.

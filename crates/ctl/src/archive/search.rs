@@ -76,7 +76,8 @@ impl Search<'_> {
             ends_before.get_or_insert(run.ends_before(self.target));
             let is_needed = salvage || first_after.is_some();
             if is_needed {
-                earlier = self.load(run, last).await?;
+                let end = self.load(run, last).await?;
+                earlier = end.map(|it| RestorePoint { target: RestoreTarget::End, ..it });
             }
             if !is_needed || earlier.is_some() {
                 break;
@@ -89,7 +90,7 @@ impl Search<'_> {
         {
             // This snapshot was taken after the target, so its users may be an intruder's.
             if let Some(earlier) = earlier {
-                point.earlier_users = Some(earlier.users(&earlier.snapshot.backup()?)?.users);
+                point.earlier_users = Some(earlier.users(&earlier.snapshot.backup()?)?);
             }
             return Ok(Some(point));
         }
@@ -141,8 +142,8 @@ impl Search<'_> {
         match extended {
             Ok(()) => {}
             Err(failure) if revision.is_some() => eprintln!(
-                "Warning: {failure}. That is after this point, but a change of users or of the clock \
-                 around it may be unnoticed."
+                "Warning: {failure}. That is after this point, but a change of the clock around it may \
+                 be unnoticed."
             ),
             Err(failure @ Failure::Bucket { .. }) => return Err(failure),
             Err(failure) => run.failure = Some(failure),

@@ -22,11 +22,6 @@ impl RestoreTarget {
             RestoreTarget::Revision(revision) => moment.revision < revision,
         }
     }
-
-    /// Whether `moment` has a later time or a later revision.
-    pub(super) fn is_before(self, moment: Moment) -> bool {
-        !self.is_after(moment) && self != RestoreTarget::Revision(moment.revision)
-    }
 }
 
 /// An archiver that gets a revision within this time of hearing of it is keeping up.

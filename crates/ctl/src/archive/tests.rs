@@ -8,10 +8,10 @@ use cored_disk::backup::Backup;
 use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::redo::{Auth, Control};
 
-use super::chain::{self, Chain};
+use super::chain::Chain;
 use super::changes::{ChangeFile, Moment, Reference, SnapshotName, Writer};
 use super::target::{RestoreTarget, revision_at};
-use super::users::Users;
+use super::users::{TakeUsers, Users};
 use crate::bucket::BucketFlags;
 use crate::failure::Failure;
 
@@ -40,6 +40,7 @@ fn users(revision: u64) -> Users {
 /// | `50>7` | likewise, while the archiver was reading |
 /// | `50~7` | likewise, after it has been stalled for 5 s |
 /// | `20?3` | the users have changed after 20 s, during revision 3 or later |
+/// | `20+3` | they had not changed by 20 s and revision 3 |
 /// | `25!4` | users from a snapshot at revision 4 and 25 s, whose auth revision is 25 |
 /// | `/` | the next file begins |
 fn run(script: &str) -> Vec<ChangeFile> {
@@ -48,7 +49,7 @@ fn run(script: &str) -> Vec<ChangeFile> {
     writer.reference(&Reference { name: SNAPSHOT, taken, checksum: [1; 32] });
     let mut files = Vec::new();
     for word in script.split(' ').chain(["/"]) {
-        let Some((second, revision)) = word.split_once(['=', ':', '>', '~', '?', '!']) else {
+        let Some((second, revision)) = word.split_once(['=', ':', '>', '~', '?', '+', '!']) else {
             files.push(writer.complete().expect("a valid file"));
             continue;
         };
@@ -60,6 +61,7 @@ fn run(script: &str) -> Vec<ChangeFile> {
             ">" => writer.behind(at, None),
             "~" => writer.behind(at, Some(at.time_ms - 5000)),
             "?" => writer.users_changed(at, at.time_ms + 1000),
+            "+" => writer.users_confirmed(at),
             _ => writer.users(&users(number(second).cast_unsigned()).encode(), at),
         }
     }
@@ -118,47 +120,82 @@ fn a_file_is_valid_only_as_a_whole_and_after_its_own_predecessor() {
     assert!(matches!(files[1].follows(&fork[0]), Err(Failure::Corrupt { .. })));
 }
 
-#[test]
-fn users_are_the_latest_that_are_known_to_precede_the_point() {
-    // One change around revision 3, one during revision 5, and one that was not copied.
-    let files = run("10=2 19?2 20=3 22!3 / 30=4 40=5 44?5 46!5 / 50=6 60=7 64?7");
-    let at = |target| {
-        let restored = users(1).at(target, SNAPSHOT, &files).expect("valid files");
-        (restored.users.auth().revision(), restored.warning.is_some())
+/// The auth revisions of a point's users: without a choice, with the earlier ones, and with the later
+/// ones. 0 means that the restore fails.
+fn users_at(files: &[ChangeFile], target: RestoreTarget) -> [u64; 3] {
+    let revision = match target {
+        RestoreTarget::Revision(revision) => revision,
+        RestoreTarget::Time(ms) => revision_at(files, ms).expect("known").expect("reached"),
+        RestoreTarget::End => files.last().expect("a file").last,
     };
-    let found = [1, 2, 3, 4, 5, 6].map(|revision| at(RestoreTarget::Revision(revision)));
-    assert_eq!(found, [(1, true), (1, true), (1, true), (22, false), (22, true), (46, false)]);
-    let found = [18, 21, 23, 45, 47].map(|second| at(RestoreTarget::Time(second * 1000)));
-    assert_eq!(found, [(1, false), (1, true), (22, false), (22, true), (46, false)]);
-    assert_eq!(at(RestoreTarget::End), (46, true));
+    let found = users(1).at(target, revision, SNAPSHOT, files).expect("valid files");
+    [None, Some(TakeUsers::Earlier), Some(TakeUsers::Later)]
+        .map(|choice| found.clone().choose(revision, choice).map_or(0, |it| it.auth().revision()))
 }
 
 #[test]
-fn old_files_and_old_incarnations_expire() {
+fn users_that_may_have_changed_by_a_point_need_a_choice() {
+    // One change around revision 3, one during revision 5, and one that was not copied.
+    let files = run("10=2 19?2 20=3 22!3 / 30=4 40=5 44?5 46!5 / 50=6 60=7 64?7");
+    let at = |target| users_at(&files, target);
+    let found = [1, 2, 3, 4, 5, 6].map(|revision| at(RestoreTarget::Revision(revision)));
+    assert_eq!(found, [[1; 3], [1; 3], [0, 1, 22], [22; 3], [22; 3], [46; 3]]);
+    let found = [18, 21, 23, 45, 47].map(|second| at(RestoreTarget::Time(second * 1000)));
+    assert_eq!(found, [[1; 3], [0, 1, 22], [22; 3], [0, 22, 46], [46; 3]]);
+    assert_eq!(at(RestoreTarget::End), [0, 46, 0]);
+}
+
+#[test]
+fn users_are_known_only_up_to_their_last_check() {
+    let files = run("10=2 11+2 / 20=3 30=4 31:4 31+2");
+    assert_eq!(users_at(&files, RestoreTarget::Revision(2)), [1; 3]);
+    for target in [RestoreTarget::Revision(3), RestoreTarget::Time(25_000), RestoreTarget::End] {
+        assert_eq!(users_at(&files, target), [0, 1, 0], "{target:?}");
+    }
+}
+
+#[test]
+fn a_poll_of_release_0_7_or_0_8_counts_as_a_check_of_the_users() {
+    for (script, last_known) in [
+        ("10=2", 1),
+        ("10=2 11=3", 1),
+        ("10=2 11:2", 2),
+        ("10=2 11>9 11=3", 2),
+        ("10=2 / 13=3", 2),
+        ("10=2 / 20:9", 1),
+        ("10=2 11~3", 1),
+        ("10=2 13=3 9?1", 1),
+    ] {
+        let mut files = run(script);
+        files.iter_mut().for_each(|file| file.confirms_users = false);
+        for revision in 1..=files.last().expect("a file").last {
+            let [found, ..] = users_at(&files, RestoreTarget::Revision(revision));
+            assert_eq!(found == 1, revision <= last_known, "revision {revision} of {script}");
+        }
+    }
+}
+
+#[test]
+fn old_files_expire() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let bucket = BucketFlags::default().archive(directory.path()).expect("a directory");
-    let chain = |incarnation, snapshots: &[(i64, u64)]| {
-        let mut chain = Chain::new(&bucket, ClusterIdentity { incarnation, ..SOURCE });
-        for &(number, time_s) in snapshots {
-            chain.written = SystemTime::UNIX_EPOCH + Duration::from_secs(time_s);
-            chain.snapshots.insert(SnapshotName { number, revision: 1 }, chain.written);
-            chain.changes.extend([number, number + 1]);
-        }
-        chain
-    };
-    // The clock jumps ahead by a year before the last one.
-    let own = [(1, 100), (3, 200), (5, 250), (7, 31_000_000)];
-    let chains = [chain(6, &[(1, 50)]), chain(SOURCE.incarnation, &own)];
+    let mut chain = Chain::new(&bucket, SOURCE);
+    // The clock jumps ahead by a year before 7. Someone else has put 9 there.
+    for (number, time_s) in [(1, 100), (3, 200), (5, 250), (7, 31_000_000), (9, 0)] {
+        let saved = SystemTime::UNIX_EPOCH + Duration::from_secs(time_s);
+        chain.snapshots.insert(SnapshotName { number, revision: 1 }, saved);
+        chain.changes.extend([number, number + 1]);
+    }
     let expired = |keep_s| {
-        let keep = Duration::from_secs(keep_s);
-        let names = chain::expired(&chains, SOURCE, keep, Duration::from_secs(100));
-        names.iter().map(|name| name.replace('0', "")).collect::<Vec<_>>().join(" ")
+        let latest = SnapshotName { number: 7, revision: 1 };
+        let found = chain.expired(latest, Duration::from_secs(keep_s), Duration::from_secs(100));
+        [found.snapshots, found.changes].map(|names| names.join(" ").replace('0', ""))
     };
-    let old = "9-6/1-1.snapshot 9-6/1.changes 9-6/2.changes";
-    assert_eq!(expired(251), "", "the old incarnation is needed for the time before 1");
-    assert_eq!(expired(151), old, "1 is needed for the time before 3");
-    assert_eq!(expired(150), format!("{old} 9-7/1-1.snapshot 9-7/1.changes 9-7/2.changes"));
-    assert!(expired(1).ends_with("9-7/4.changes"), "{}", expired(1));
+    assert_eq!(expired(251), ["", ""]);
+    assert_eq!(expired(151), ["", ""], "1 is needed for the time before 3");
+    assert_eq!(expired(150), ["9-7/1-1.snapshot", "9-7/1.changes 9-7/2.changes"]);
+    assert!(expired(1)[1].ends_with("9-7/4.changes"), "{:?}", expired(1));
+    assert!(expired(0)[1].ends_with("9-7/6.changes"), "{:?}", expired(0));
 }
 
 #[test]

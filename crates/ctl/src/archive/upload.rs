@@ -49,6 +49,8 @@ pub struct Stored {
     /// The last revision of its last change file.
     pub revision: Cell<i64>,
     pub snapshot: Cell<Option<SnapshotName>>,
+    /// Whether the download or the upload of a later snapshot has failed.
+    pub lacks_snapshot: Cell<bool>,
 }
 
 /// The recorder's end of the uploads.
@@ -62,9 +64,12 @@ pub struct Queue {
 
 impl Queue {
     #[cfg(test)]
-    pub fn without_uploads() -> Queue {
-        let sender = mpsc::channel(0).0.into();
-        Queue { sender, last_number: 0.into(), last_revision: 0.into(), stored: Rc::default() }
+    pub fn without_uploads() -> (Queue, Receiver<Upload>) {
+        let (sender, uploads) = mpsc::channel(QUEUED_MAX);
+        let sender = sender.into();
+        let queue =
+            Queue { sender, last_number: 0.into(), last_revision: 0.into(), stored: Rc::default() };
+        (queue, uploads)
     }
 
     pub fn push(&self, upload: Upload) -> Outcome {
@@ -170,22 +175,32 @@ impl Uploader<'_> {
         let Uploader { chain, out, stored, .. } = self;
         while let Some((name, file)) = snapshots.next().await {
             chain.bucket.remove_incomplete(&chain.name(), ".snapshot");
-            retry(async || chain.bucket.upload(&chain.snapshot_object(name), &file).await).await?;
+            let upload = async || {
+                let uploaded = chain.bucket.upload(&chain.snapshot_object(name), &file).await;
+                stored.lacks_snapshot.set(uploaded.is_err());
+                uploaded
+            };
+            retry(upload).await?;
             stored.snapshot.set(Some(name));
             out.line_now(format_args!("Snapshot saved at revision {}", name.revision))?;
             // The next snapshot removes these objects too.
-            if let Err(failure) = self.delete_expired().await {
+            if let Err(failure) = self.delete_expired(name).await {
                 eprintln!("Warning: cannot delete expired files: {failure}");
             }
         }
         Ok(())
     }
 
-    async fn delete_expired(&self) -> Outcome {
+    /// A store deletes the objects of one request in any order, and may fail in between. Changes are
+    /// therefore deleted only once no snapshot is left that needs them.
+    async fn delete_expired(&self, latest: SnapshotName) -> Outcome {
         let Schedule { keep: Some(keep), snapshot_every } = self.schedule else { return Ok(()) };
         let Chain { bucket, source, .. } = self.chain;
         let chains = chain::list(bucket).await?;
-        bucket.delete(&chain::expired(&chains, source, keep, snapshot_every)).await
+        let Some(own) = chains.iter().find(|chain| chain.source == source) else { return Ok(()) };
+        let expired = own.expired(latest, keep, snapshot_every);
+        bucket.delete(&expired.snapshots).await?;
+        bucket.delete(&expired.changes).await
     }
 }
 

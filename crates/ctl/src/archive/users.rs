@@ -1,20 +1,25 @@
 //! The history of the source's users, roles and limits.
 //!
-//! They have no revisions, and a watch does not report them. The archiver therefore polls, records that
-//! they have changed, and then copies them from a snapshot, the only place that has the password hashes:
+//! They have no revisions, and a watch does not report them. Before the archiver records a revision, it
+//! therefore checks that the source still has the users on record. Otherwise it records that they have
+//! changed, and then copies them from a snapshot, the only place that has the password hashes:
 //!
 //! ```text
-//! last poll without a change ─────── the change ─────── the snapshot is taken
-//! a restore has:  the earlier ones │ the earlier ones, with a warning │ the new ones
+//! last check without a change ─────── the change ─────── the snapshot is taken
+//! a restore has:  the earlier ones │  the operator's choice  │ the later ones
 //! ```
+//!
+//! In between, either choice can expose data. Suppose that a user is deleted, and a secret is written
+//! then. With the earlier users, the deleted one can read it. The later ones may include an intruder's.
 
+use clap::ValueEnum;
 use cored_disk::backup::Backup;
 use cored_engine::control_state::ControlState;
 use cored_proto::coredpb::Limit;
 use cored_store::auth::Store;
 use cored_store::types::Revision;
 
-use super::changes::{ChangeFile, Kind, Record, SnapshotName, show_time};
+use super::changes::{ChangeFile, Kind, Moment, Record, SnapshotName};
 use super::target::RestoreTarget;
 use crate::failure::Failure;
 
@@ -22,13 +27,41 @@ use crate::failure::Failure;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users(ControlState);
 
-/// The users of a restore point.
-#[derive(Debug)]
+/// What an archive says about the users of a restore point.
+#[derive(Clone, Debug)]
 pub struct RestoredUsers {
+    /// The latest that are known to precede the point.
     pub users: Users,
-    /// Set if others may have been current at that point.
-    pub warning: Option<String>,
+    /// The revision during which they were copied.
+    copied_at: i64,
+    /// The last moment at which the source is known to have had them.
+    pub confirmed: Moment,
+    /// Set unless they are known to be those of the point.
+    pub doubt: Option<Doubt>,
 }
+
+/// Why the users of a point are unknown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Doubt {
+    /// The files end before a check that follows the point.
+    Unchecked,
+    /// They have changed, and the files end before a copy.
+    NotCopied,
+    /// They have changed, and these are the next ones, as copied during `revision`.
+    Changed { later: Box<Users>, revision: i64 },
+}
+
+/// The value of `--take-users`.
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TakeUsers {
+    /// The last ones before the point. They may include a deleted user or an old password.
+    Earlier,
+    /// The first ones after the point. They may include what an intruder has added.
+    Later,
+}
+
+/// An archiver polls every second, and records nothing while a poll is due.
+const POLLED_WITHIN_MS: i64 = 2000;
 
 impl Users {
     pub fn of(backup: &Backup) -> Users {
@@ -62,50 +95,162 @@ impl Users {
         &self.0.auth
     }
 
+    fn describe(&self) -> &'static str {
+        if self.auth().is_enabled() { "authentication enabled" } else { "authentication disabled" }
+    }
+
     /// Whether these are the limits that a source has listed.
     pub fn has_limits(&self, listed: Vec<Limit>) -> bool {
         let without_use = |limit| Limit { used: 0, rejected: 0, ..limit };
         listed.into_iter().map(without_use).eq(self.0.limits.limits())
     }
 
-    /// Returns the latest users that are known to precede `target`. `self` are those of `snapshot`, and
-    /// `changes` is its run.
+    /// Finds the users of `target`, which has `revision`. `self` are those of `snapshot`, and `changes` is
+    /// its run.
     pub fn at(
         self,
         target: RestoreTarget,
+        revision: i64,
         snapshot: SnapshotName,
         changes: &[ChangeFile],
     ) -> Result<RestoredUsers, Failure> {
-        let mut restored = RestoredUsers { users: self, warning: None };
-        let records = changes.iter().flat_map(|file| file.records().map(move |it| (file, it)));
-        let is_own = |record: &Record<'_>| record.reference().is_some_and(|it| it.name == snapshot);
-        for (file, record) in records.skip_while(|(_, record)| !is_own(record)) {
+        // The snapshot's download began after its first file did.
+        let time_ms = changes.first().map_or(0, |file| file.created_ms);
+        let copied = Moment { revision: snapshot.revision, time_ms };
+        let mut found = RestoredUsers::copied(self, copied);
+        let mut polls = InferredPolls::default();
+        let mut is_after_snapshot = false;
+        for (file, record) in
+            changes.iter().flat_map(|file| file.records().map(move |it| (file, it)))
+        {
+            let polled = if file.confirms_users { None } else { polls.note(file, &record) };
+            if !is_after_snapshot {
+                is_after_snapshot = record.reference().is_some_and(|it| it.name == snapshot);
+                continue;
+            }
             match record.kind {
-                Kind::Snapshot if is_own(&record) && !target.is_after(record.moment()) => {
-                    restored.warning = Some(format!(
-                        "users, roles and limits are those of {}, which is after this point: the \
-                         archive has no earlier ones for it",
-                        show_time(record.time_ms)
-                    ));
-                    break;
+                Kind::UsersChanged if found.doubt.is_none() => {
+                    found.confirmed = record.users_confirmed();
+                    if revision <= found.confirmed.revision && !target.is_after(found.confirmed) {
+                        return Ok(found);
+                    }
+                    found.doubt = Some(Doubt::NotCopied);
                 }
-                Kind::UsersChanged if target.is_before(record.changed_after()) => break,
-                Kind::UsersChanged => {
-                    restored.warning.get_or_insert(format!(
-                        "users, roles or limits changed after {}, during revision {} or later. \
-                         These are the earlier ones",
-                        show_time(record.changed_after().time_ms),
-                        record.revision
-                    ));
+                Kind::Users if target.is_after(record.moment()) => {
+                    let copied = Moment { time_ms: found.confirmed.time_ms, ..record.moment() };
+                    found = RestoredUsers::copied(Users::decode(file, &record)?, copied);
                 }
-                Kind::Users if !target.is_after(record.moment()) => break,
                 Kind::Users => {
-                    restored =
-                        RestoredUsers { users: Users::decode(file, &record)?, warning: None };
+                    let later = Box::new(Users::decode(file, &record)?);
+                    found.doubt = Some(Doubt::Changed { later, revision: record.revision });
+                    return Ok(found);
                 }
-                _ => {}
+                Kind::UsersConfirmed => found.confirm(record.users_confirmed()),
+                _ => found.confirm(polled.unwrap_or_default()),
             }
         }
-        Ok(restored)
+        if found.confirmed.revision < revision {
+            found.doubt.get_or_insert(Doubt::Unchecked);
+        }
+        Ok(found)
+    }
+}
+
+impl RestoredUsers {
+    fn copied(users: Users, at: Moment) -> RestoredUsers {
+        RestoredUsers { users, copied_at: at.revision, confirmed: at, doubt: None }
+    }
+
+    /// For a point that lies between a gap and the snapshot after it. `self` are the users from before the
+    /// gap, and `later` those of the snapshot, which has `revision`.
+    pub fn changed_to(self, later: Users, revision: i64) -> RestoredUsers {
+        RestoredUsers { doubt: Some(Doubt::Changed { later: Box::new(later), revision }), ..self }
+    }
+
+    fn confirm(&mut self, moment: Moment) {
+        if self.doubt.is_none() {
+            self.confirmed = self.confirmed.max(moment);
+        }
+    }
+
+    /// The users to restore at `revision`. Fails if they are unknown, unless `choice` says which to take.
+    pub fn choose(self, revision: i64, choice: Option<TakeUsers>) -> Result<Users, Failure> {
+        match (self.explain(revision), choice, self.doubt) {
+            (None, ..) | (_, Some(TakeUsers::Earlier), _) => Ok(self.users),
+            (_, Some(TakeUsers::Later), Some(Doubt::Changed { later, .. })) => Ok(*later),
+            (Some(text), ..) => Err(Failure::Rejected(text)),
+        }
+    }
+
+    /// Says why the users at `revision` are unknown, and lists the operator's choices.
+    pub fn explain(&self, revision: i64) -> Option<String> {
+        let doubt = self.doubt.as_ref()?;
+        let last = self.confirmed.revision.min(revision);
+        let why = match doubt {
+            Doubt::Unchecked => format!("the archive has no check of them after revision {last}"),
+            Doubt::NotCopied => {
+                format!("they changed during revision {last} or later, and were not copied")
+            }
+            Doubt::Changed { revision: next, .. } => {
+                format!("they changed between the revisions {last} and {next}")
+            }
+        };
+        let mut text = format!(
+            "the users, roles and limits at this point (revision {revision}) are unknown: {why}. \
+             A restore needs one of these flags:"
+        );
+        if last > self.copied_at {
+            text += &format!("\n  --revision={last}  the last revision with the earlier ones");
+        }
+        text += &format!(
+            "\n  --take-users=earlier  this point, with those of revision {last} ({}). They may \
+             include a deleted user or an old password",
+            self.users.describe()
+        );
+        if let Doubt::Changed { later, revision: next } = doubt {
+            text += &format!(
+                "\n  --take-users=later  this point, with those of revision {next} ({}). They may \
+                 include what an intruder has added",
+                later.describe()
+            );
+        }
+        Some(text)
+    }
+}
+
+/// Change files of version 3 do not confirm the users. But each poll of their archiver has checked the
+/// users, and has recorded any change, so a trace of a poll confirms the revisions before it.
+#[derive(Default)]
+struct InferredPolls {
+    /// The last revision so far.
+    recorded: i64,
+    /// The arrival of a revision that waits for the trace of a poll.
+    awaited: Option<Moment>,
+}
+
+impl InferredPolls {
+    /// Returns the moment that `record` confirms, if any.
+    fn note(&mut self, file: &ChangeFile, record: &Record<'_>) -> Option<Moment> {
+        self.recorded = self.recorded.max(file.first - 1);
+        match record.kind {
+            // A poll leaves no record of its own if a revision follows it.
+            Kind::Changes => {
+                self.recorded = record.revision;
+                let is_polled =
+                    |it: &mut Moment| record.time_ms.saturating_sub(it.time_ms) > POLLED_WITHIN_MS;
+                let polled = self.awaited.take_if(is_polled);
+                self.awaited.get_or_insert(record.moment());
+                polled
+            }
+            Kind::Latest
+                if record.is_poll_ahead()
+                    || record.ends_absence() && record.revision == self.recorded =>
+            {
+                Some(Moment { revision: self.recorded, time_ms: record.time_ms })
+            }
+            // Other users in a snapshot are recorded as a change.
+            Kind::Snapshot => Some(Moment { revision: record.revision, time_ms: 0 }),
+            _ => None,
+        }
     }
 }

@@ -10,6 +10,7 @@
 mod cache;
 mod encryption;
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -312,11 +313,19 @@ impl Bucket {
         }
     }
 
-    /// Deletes objects, up to a thousand with one request.
+    /// Deletes objects durably, in any order, and up to a thousand with one request.
     pub async fn delete(&self, names: &[String]) -> Outcome {
         let locations: Vec<_> = names.iter().map(|name| Ok(self.location(name))).collect();
         let deleted = self.store.delete_stream(Box::pin(futures_util::stream::iter(locations)));
-        deleted.try_for_each(async |_| Ok(())).await.map_err(self.failure(""))
+        deleted.try_for_each(async |_| Ok(())).await.map_err(self.failure(""))?;
+        let Some(directory) = &self.directory else { return Ok(()) };
+        // `LocalFileSystem` syncs no deletion, and removes a subdirectory once it is empty.
+        let paths = names.iter().map(|name| directory.join(name));
+        let parents: BTreeSet<_> = paths.filter_map(|it| Some(it.parent()?.to_owned())).collect();
+        for parent in parents.iter().filter(|parent| parent.exists()) {
+            File::open(parent).and_then(|it| it.sync_all()).map_err(Failure::file(parent))?;
+        }
+        Ok(())
     }
 
     pub fn url_of(&self, name: &str) -> String {

@@ -171,7 +171,7 @@ fn rejected(config: &Config, why: String) -> Error {
     let wal = quoted(&config.wal_dir);
     let mut commands = format!(
         "coredctl snapshot restore etcd.snap --data-dir {data}/restored --name {} --initial-cluster {} \
-         --initial-advertise-peer-urls {} && mv {data}/member {data}/member.etcd && mv {data}/restored/member {data}",
+         --initial-advertise-peer-urls {} --keep-revision && mv {data}/member {data}/member.etcd && mv {data}/restored/member {data}",
         quoted(&config.name),
         quoted(Config::format_cluster(&config.initial_cluster)),
         quoted(Url::join(&config.advertise_peer_urls)),

@@ -39,7 +39,7 @@ use leases::lease_ids;
 pub(crate) use leases::{LEASES_PER_BATCH, RECHECKED_PER_POLL};
 use users::PendingDownload;
 pub(crate) use users::has_users;
-pub use users::{Download, Snapshot};
+pub use users::{Download, Snapshot, UsersCheck, check_users};
 
 /// Limits on one batch of revisions. The byte limit is soft.
 const BATCH_BYTES: usize = 1 << 20;
@@ -143,7 +143,9 @@ pub struct Polled {
 }
 
 /// What [`Feed::prepare`] has found out about the received revisions.
-pub(crate) struct Batch {
+pub struct Batch {
+    /// The last of them.
+    pub last: Revision,
     leases: Vec<LeaseTtl>,
     /// Whether the watch has failed after them.
     filled: Result<(), Error>,
@@ -321,18 +323,19 @@ impl<S: Session> Feed<S> {
         self.deliver(batch, sink).await
     }
 
-    /// The half of [`Feed::apply`] that waits for the source. If it fails or is canceled, its revisions
+    /// The half of [`Work::Apply`] that waits for the source. If it fails or is canceled, its revisions
     /// are left for [`Feed::close`].
-    pub(crate) async fn prepare(&mut self, first: Changes) -> Result<Batch, Error> {
+    pub async fn prepare(&mut self, first: Changes) -> Result<Batch, Error> {
         self.received.push(first);
         let filled = self.fill_batch().await;
         // Known leases are looked up too, because they may have been granted again.
         let leases = self.granted_ttls(&lease_ids(&self.received)).await?;
-        Ok(Batch { leases, filled })
+        let last = Revision(self.received.last().expect("it has the first").revision);
+        Ok(Batch { last, leases, filled })
     }
 
     /// The half that waits for the sink.
-    pub(crate) async fn deliver(
+    pub async fn deliver(
         &mut self,
         batch: Batch,
         sink: &mut impl Sink<S::File>,
@@ -362,11 +365,12 @@ impl<S: Session> Feed<S> {
         Ok(next?)
     }
 
-    async fn poll(&mut self, sink: &mut impl Sink<S::File>) -> Result<Polled, Error> {
+    /// Performs [`Work::Poll`].
+    pub async fn poll(&mut self, sink: &mut impl Sink<S::File>) -> Result<Polled, Error> {
         let began_ms = self.session.unix_ms();
         let latest = latest(&self.session, sink.revision()).await?;
         self.poll_state(sink, RECHECKED_PER_POLL).await?;
-        self.poll_users(sink).await?;
+        self.poll_users(sink, latest).await?;
         let mut caught_up_ms = None;
         for (revision, at_ms) in self.awaited.take().into_iter().chain([(latest, began_ms)]) {
             if sink.revision() >= revision {

@@ -46,8 +46,13 @@ impl<S: Session> Feed<S> {
         }
     }
 
-    /// Passes on a finished download, or else starts one if the sink wants it.
-    pub(super) async fn poll_users(&mut self, sink: &mut impl Sink<S::File>) -> Result<(), Error> {
+    /// Passes on a finished download, or else starts one if the sink wants it. That must have the
+    /// revision `latest`, which a linearizable read has just returned.
+    pub(super) async fn poll_users(
+        &mut self,
+        sink: &mut impl Sink<S::File>,
+        latest: Revision,
+    ) -> Result<(), Error> {
         if let Some(mut pending) = self.download.take() {
             match pending.download.try_recv().transpose() {
                 Some(result) => return self.finish_download(&pending, result, sink).await,
@@ -58,7 +63,7 @@ impl<S: Session> Feed<S> {
         let has_users = has_users(&self.session, users).await?;
         let is_wanted = sink.wants_snapshot(has_users)?;
         if self.download.is_none() && is_wanted && self.session.now() >= self.next_download {
-            self.download = Some(self.begin_download(sink.revision()).await?);
+            self.download = Some(self.begin_download(latest).await?);
         }
         Ok(())
     }
@@ -116,13 +121,28 @@ impl<S: Session> Feed<S> {
     }
 }
 
-/// Whether the source has these users and roles, or `None` if that cannot be determined.
+/// The result of [`check_users`].
+#[derive(Clone, Copy, Debug)]
+pub struct UsersCheck {
+    /// `None` if it cannot be determined.
+    pub has_users: Option<bool>,
+    /// A revision that the source had written before it looked at its users.
+    pub after: Revision,
+}
+
+/// Like [`check_users`], without the revision.
+pub(crate) async fn has_users(source: &impl Remote, users: &Store) -> Result<Option<bool>, Error> {
+    Ok(check_users(source, users).await?.has_users)
+}
+
+/// Checks whether the source has these users and roles.
 ///
 /// Fails with [`Error::Diverged`] if it has earlier ones. A change of the users has no revision of the
 /// keys, so only this shows that a copy from before it has taken the source's place. A member that
 /// merely lags is excluded by the linearizable read with which each poll begins.
-pub(crate) async fn has_users(source: &impl Remote, users: &Store) -> Result<Option<bool>, Error> {
-    if let Some(pb::AuthStatusResponse { enabled, auth_revision, .. }) = auth_status(source).await?
+pub async fn check_users(source: &impl Remote, users: &Store) -> Result<UsersCheck, Error> {
+    if let Some(pb::AuthStatusResponse { header, enabled, auth_revision }) =
+        auth_status(source).await?
     {
         if !users.is_empty() && auth_revision < users.revision() {
             return Err(Error::Diverged(format!(
@@ -130,13 +150,20 @@ pub(crate) async fn has_users(source: &impl Remote, users: &Store) -> Result<Opt
                 users.revision()
             )));
         }
-        return Ok(Some(enabled == users.is_enabled() && auth_revision == users.revision()));
+        return Ok(UsersCheck {
+            has_users: Some(enabled == users.is_enabled() && auth_revision == users.revision()),
+            after: Revision(header.unwrap_or_default().revision),
+        });
     }
     let there = source.call(&pb::AuthUserListRequest {}).await?.users;
-    if !there.is_empty() && !users.is_enabled() && is_auth_enabled(source).await? {
-        return Ok(Some(false));
-    }
-    Ok(if there.is_empty() && users.is_empty() { Some(true) } else { None })
+    let has_users = if there.is_empty() && users.is_empty() {
+        Some(true)
+    } else if !there.is_empty() && !users.is_enabled() && is_auth_enabled(source).await? {
+        Some(false)
+    } else {
+        None
+    };
+    Ok(UsersCheck { has_users, after: Revision::FIRST })
 }
 
 /// `None` for etcd 3.4, which lacks the method.

@@ -21,7 +21,7 @@ use super::changes::{ChangeFile, Moment, Reference, SnapshotName, Writer};
 use super::merge;
 use super::restore_point::RestorePoint;
 use super::upload::{Queue, Upload};
-use super::users::Users;
+use super::users::{Doubt, Users};
 use crate::bucket::PART_BYTES;
 use crate::failure::Failure;
 use crate::print::Outcome;
@@ -50,10 +50,18 @@ struct Base {
     next_due: Instant,
     /// The users that the files end with.
     users: Users,
-    /// The last moment at which the source is known to have had them.
+    /// The last moment at which the source is known to have had them. Its revision may not have
+    /// arrived yet.
     users_confirmed: Moment,
     /// Whether the files say that the source has others now.
     have_users_changed: bool,
+}
+
+impl Base {
+    /// What the files may say about `users_confirmed`.
+    fn recorded_confirmation(&self, writer: &Writer) -> Moment {
+        Moment { revision: self.users_confirmed.revision.min(writer.last), ..self.users_confirmed }
+    }
 }
 
 /// A snapshot that is wanted, from the start of its download until it is recorded.
@@ -139,12 +147,13 @@ impl<'a> Recorder<'a> {
         let restored = point.users(&backup)?;
         queue.stored.revision.set(point.revision);
         queue.stored.snapshot.set(Some(point.name));
+        // The last archiver may have exited because that snapshot fails.
+        queue.stored.lacks_snapshot.set(age >= snapshot_every);
         recorder.base = Some(Base {
             next_due: Instant::now() + snapshot_every.saturating_sub(age),
             users: restored.users,
-            // The earlier archiver has polled the users when it began its last file.
-            users_confirmed: Moment { revision: last.first - 1, time_ms: last.created_ms },
-            have_users_changed: restored.warning.is_some(),
+            users_confirmed: restored.confirmed,
+            have_users_changed: restored.doubt == Some(Doubt::NotCopied),
             point,
         });
         Ok(recorder)
@@ -173,13 +182,38 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    /// The last revision that the archive can restore, once it has a snapshot of this run.
+    /// The last revision that the archive can restore. `None` while it lacks a snapshot of this run, one
+    /// that has failed, or the source's new users: it is not up to date then, whatever changes it has.
     pub fn restorable(&self) -> Option<i64> {
         let stored = &self.queue.stored;
-        if stored.snapshot.get()?.number < self.first_number {
+        if stored.snapshot.get()?.number < self.first_number
+            || stored.lacks_snapshot.get()
+            || self.base.as_ref()?.have_users_changed
+        {
             return None;
         }
         Some(stored.revision.get())
+    }
+
+    /// The recorded users, if it is not known whether the source still had them after `revision`.
+    pub fn users_to_check(&self, revision: Revision) -> Option<&Store> {
+        let base = self.base.as_ref()?;
+        if base.have_users_changed || base.users_confirmed.revision >= revision.0 {
+            return None;
+        }
+        Some(base.users.auth())
+    }
+
+    /// Notes whether the source had the recorded users at some moment after `since`, if that is known.
+    pub fn note_users(&mut self, has_users: Option<bool>, since: Moment) {
+        match (has_users, &mut self.base) {
+            (Some(false), _) => self.note_users_changed(),
+            (Some(true), Some(base)) if !base.have_users_changed => {
+                let revision = base.users_confirmed.revision.max(since.revision);
+                base.users_confirmed = Moment { revision, ..since };
+            }
+            _ => {}
+        }
     }
 
     /// Notes that a feed was opened at the source's revision `latest`.
@@ -202,11 +236,13 @@ impl<'a> Recorder<'a> {
     /// base, with which the feed's source is compared. A download is dropped, because it can be ahead
     /// of that comparison.
     pub fn disconnect(mut self) -> Result<Option<Recorder<'a>>, Failure> {
-        if self.base.is_none() {
-            return Ok(None);
-        }
+        let Some(base) = &mut self.base else { return Ok(None) };
+        // The next source may have another history after the recorded revisions.
+        base.users_confirmed = base.recorded_confirmation(&self.writer);
         self.complete()?;
-        self.download = None;
+        if self.download.take().is_some() && self.is_snapshot_due() {
+            self.queue.stored.lacks_snapshot.set(true);
+        }
         Ok(Some(self))
     }
 
@@ -254,7 +290,8 @@ impl<'a> Recorder<'a> {
             && !base.have_users_changed
         {
             base.have_users_changed = true;
-            self.writer.users_changed(base.users_confirmed, now_ms());
+            let after = base.recorded_confirmation(&self.writer);
+            self.writer.users_changed(after, now_ms());
         }
     }
 
@@ -265,6 +302,12 @@ impl<'a> Recorder<'a> {
         }
         if self.writer.is_empty {
             return Ok(());
+        }
+        if let Some(base) = &self.base
+            && !base.have_users_changed
+        {
+            let until = base.recorded_confirmation(&self.writer);
+            self.writer.users_confirmed(until);
         }
         let changes = self.writer.complete()?;
         let OpenFile { snapshot, .. } = std::mem::replace(&mut self.file, OpenFile::new());
@@ -346,12 +389,15 @@ impl<'a> Recorder<'a> {
         let revision = saved.backup.revision.0;
         let taken = Moment { revision, time_ms: now_ms() };
         let users = Users::of(&saved.backup);
-        let users_confirmed = Moment { revision, time_ms: began_ms };
+        let mut users_confirmed = Moment { revision, time_ms: began_ms };
         if self.base.as_ref().is_some_and(|base| base.users != users) {
             self.note_users_changed();
         }
-        if self.base.as_ref().is_none_or(|base| base.have_users_changed) {
-            self.writer.users(&users.encode(), taken);
+        match &self.base {
+            Some(base) if !base.have_users_changed => {
+                users_confirmed = users_confirmed.max(base.users_confirmed);
+            }
+            _ => self.writer.users(&users.encode(), taken),
         }
         self.file.has_download = true;
 
@@ -448,17 +494,9 @@ impl Sink<SavedSnapshot> for Recorder<'_> {
     }
 
     fn wants_snapshot(&mut self, has_users: Option<bool>) -> Result<bool, Error> {
-        if has_users == Some(false) {
-            self.note_users_changed();
-        }
-        let mut is_wanted = self.is_snapshot_due();
-        if let Some(base) = &mut self.base {
-            is_wanted |= base.have_users_changed;
-            if has_users == Some(true) && !base.have_users_changed {
-                base.users_confirmed =
-                    Moment { revision: self.writer.last, time_ms: self.polled_ms };
-            }
-        }
+        self.note_users(has_users, Moment { revision: self.writer.last, time_ms: self.polled_ms });
+        let is_wanted =
+            self.is_snapshot_due() || self.base.as_ref().is_some_and(|it| it.have_users_changed);
         // No two snapshots are named after the same file.
         if !is_wanted || self.file.has_download {
             return Ok(false);
@@ -478,42 +516,9 @@ impl Sink<SavedSnapshot> for Recorder<'_> {
 }
 
 /// Wall-clock time in milliseconds since the Unix epoch.
-fn now_ms() -> i64 {
+pub fn now_ms() -> i64 {
     cored_os::unix_ms().cast_signed()
 }
 
 #[cfg(test)]
-mod tests {
-    use cored_proto::mvccpb::{Event, KeyValue};
-    use futures_lite::future::block_on;
-
-    use super::super::changes::Kind;
-    use super::*;
-
-    #[test]
-    fn a_poll_does_not_overwrite_the_ttl_of_a_lease_that_was_granted_again() {
-        for polled_s in [0, 3] {
-            let queue = Queue::without_uploads();
-            let source = ClusterIdentity { cluster_id: 9, incarnation: 7 };
-            let mut recorder = Recorder::begin(&queue, Duration::MAX, source, Revision(1));
-            let lease = |ttl_s| vec![LeaseTtl { id: LeaseId(7), ttl_s }];
-            block_on(recorder.set_leases(lease(polled_s), Revision(2))).expect("it is queued");
-
-            let kv = KeyValue {
-                key: "a".into(),
-                create_revision: 2,
-                mod_revision: 2,
-                version: 1,
-                lease: 7,
-                ..KeyValue::default()
-            };
-            let events = vec![Event { kv: Some(kv), ..Event::default() }];
-            let put = vec![Changes { revision: 2, events }];
-            block_on(recorder.apply(put, lease(3600))).expect("it is recorded");
-
-            let file = recorder.writer.complete().expect("a valid file");
-            let last = file.records().filter(|record| record.kind == Kind::Lease).last();
-            assert_eq!(last.expect("a lease").lease().ttl_s, 3600, "after {polled_s}");
-        }
-    }
-}
+mod tests;
