@@ -252,7 +252,7 @@ pub const SUITES: &[Suite] = &[
         needs: &[DEBUG, ETCD],
         steps: &[
             "tests --test integration follow:: -- --ignored --nocapture --test-threads 1",
-            "tests --test integration -- --ignored archive:: archive_gaps:: peer_diagnosis:: round_trips:: standby_",
+            "tests --test integration -- --ignored archive:: archive_gaps:: archive_users:: peer_diagnosis:: round_trips:: staging:: standby_",
         ],
     },
     Suite {

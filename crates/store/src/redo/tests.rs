@@ -136,6 +136,8 @@ fn records_display_as_one_line_without_values_or_passwords() {
             r#"member at 4+300: 7, name "m", URLs []"#,
             "cluster version at 4+300: 0.3, downgrade begun",
             "quota at 4+300: -1 bytes",
+            "archiver at 4+300: 7 s behind",
+            "archiver at 4+300: given up",
             "no-op at 4+300",
             "epoch at 4+300: 4",
             "standby at 4+300: started",

@@ -201,9 +201,7 @@ impl Coordinator {
                 return self.leases.keep_alive(core, origin, &ids);
             }
             Command::LeaseLeases => return self.leases.list(core, origin),
-            Command::Members(change) => {
-                return self.members.change(core, origin, change, fx);
-            }
+            Command::Members(change) => return self.members.change(core, origin, change, fx),
             Command::Alarm(request) => {
                 return self.leading.proposed.alarm(core, records, origin, request);
             }
@@ -218,9 +216,7 @@ impl Coordinator {
             Command::Limits(limits) => {
                 return self.leading.proposed.change_limits(core, records, origin, limits);
             }
-            Command::Archiver(report) => {
-                return archiver::log(core, &self.leading.version, origin, report);
-            }
+            Command::Archiver(it) => return archiver::log(core, &self.leading.version, origin, it),
             Command::Defragment => return self.checkpoint.defragment(core, origin, fx),
             Command::Checkpoint => return self.checkpoint.request(core, origin, fx),
             Command::LeaseTimeToLive { id, keys } => {
