@@ -46,11 +46,15 @@ impl Disk {
     }
 
     fn of(bytes: u64) -> Disk {
+        Disk::made_by(Command::new("mkfs.ext4").args(["-q", "-m", "0"]), bytes)
+    }
+
+    fn made_by(mkfs: &mut Command, bytes: u64) -> Disk {
         let directory = common::directory();
         let (image, at) = (directory.path().join("image"), directory.path().join("disk"));
         fs::File::create(&image).expect("created").set_len(bytes).expect("its size");
         fs::create_dir(&at).expect("created");
-        run(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&image));
+        run(mkfs.arg(&image));
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&at));
         Disk { at, _image: directory }
     }
@@ -262,6 +266,33 @@ fn a_server_starts_on_a_disk_that_others_fill_and_the_alarm_stays_until_there_is
     server.put("more", "v");
     assert_all_there(&server, &known);
     assert!(server.stop().0.success());
+}
+
+/// Both file systems then need new blocks for a write into the WAL. On btrfs, the copy also shares the
+/// blocks of the reserve.
+#[test]
+#[ignore = "needs root and loop devices"]
+fn a_member_whose_directory_was_copied_survives_a_disk_that_others_fill() {
+    for mkfs in ["mkfs.xfs", "mkfs.btrfs"] {
+        let disk = Disk::made_by(Command::new(mkfs).arg("-q"), DISK_BYTES);
+        let mut server = start(&disk);
+        let known = AckedKeys::default();
+        known.lock().unwrap().insert("early".into(), server.put("early", &value("early")));
+        server.process.kill();
+        let copy = disk.at.join("copy");
+        run(Command::new("cp").args(["-a", "--reflink=always"]).arg(server.place.data()).arg(copy));
+        server.restart_with(flags);
+        disk.fill();
+        put_until_full(&server, "a", &known);
+        assert!(is_raised(&server), "{mkfs}");
+        known.lock().unwrap().remove("early");
+        delete_key(&mut server.http(), "early");
+        fs::remove_file(disk.other_file()).expect("removed");
+        wait_until("the alarm is cleared", || !is_raised(&server));
+        server.put("back", "v");
+        kill_and_start(&mut server);
+        assert_all_there(&server, &known);
+    }
 }
 
 #[test]

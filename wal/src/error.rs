@@ -1,7 +1,7 @@
 //! Log errors. After a failed write the state of the disk is unknown, so the first error that a log
-//! returns is permanent. If a segment cannot be created for lack of space or file descriptors, the
-//! log retries instead (see `log/full_disk.rs`). Only the blocking calls and `Log::give_up` turn
-//! that into an error.
+//! returns is permanent. If an operation fails for lack of space or file descriptors, the log
+//! retries instead (see `log/full_disk.rs`). Only the blocking calls and `Log::give_up` turn that
+//! into an error.
 
 use std::io;
 use std::sync::Arc;

@@ -115,6 +115,10 @@ const MAN: Need = Need { name: "man", steps: &["debian man man-db"] };
 const SYSTEMD: Need = Need { name: "systemd-analyze", steps: &["debian systemd-analyze systemd"] };
 const VALGRIND: Need = Need { name: "valgrind", steps: &["debian valgrind valgrind"] };
 const EXT4: Need = Need { name: "ext4", steps: &["debian mkfs.ext4 e2fsprogs", "losetup -f"] };
+const COPY_ON_WRITE: Need = Need {
+    name: "xfs-and-btrfs",
+    steps: &["debian mkfs.xfs xfsprogs; debian mkfs.btrfs btrfs-progs"],
+};
 const GUESTS: Need = Need {
     name: "guests",
     steps: &[
@@ -207,7 +211,7 @@ pub const SUITES: &[Suite] = &[
         about: "a member on a real file system that is full",
         mode: Mode::Foreground,
         seconds: 700,
-        needs: &[ROOT, EXT4, DEBUG],
+        needs: &[ROOT, EXT4, COPY_ON_WRITE, DEBUG],
         steps: &["tests --test integration full_disk:: -- --ignored"],
     },
     Suite {

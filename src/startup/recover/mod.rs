@@ -148,11 +148,9 @@ impl StoredState {
         let mut open =
             || open_logs(&mut data_dir, config, &directory, &state, checkpoint.as_ref(), is_forced);
         let logs = match open() {
-            Err(Failure::Disk(cored_disk::Error::Rewrite { source }))
-                if source.is_full() && reserve.release() =>
-            {
-                open()
-            }
+            Err(Failure::Disk(
+                cored_disk::Error::Rewrite { source } | cored_disk::Error::Log { source, .. },
+            )) if source.is_full() && reserve.release() => open(),
             opened => opened,
         };
         let logs = logs.map_err(corrupt)?;

@@ -71,6 +71,8 @@ pub struct Log<D> {
     /// Whether to retry immediately if creating the segment in `preparing` fails. Set when space
     /// may have been freed since that segment was requested.
     retry_prepare: bool,
+    /// Set from a write that has found the disk full until the next group is durable.
+    write_failure: Option<full_disk::WriteFailure>,
     /// Written to the headers of new segments, as an input to their `Key`. It is above the epoch of
     /// every recovered segment, and unrelated to the epochs of replication.
     epoch: u64,
@@ -185,6 +187,7 @@ impl<D: Disk> Log<D> {
             preparing: None,
             prepare_failure: None,
             retry_prepare: false,
+            write_failure: None,
             epoch,
             segments: Segments { begins: found.begins, headed: found.headed, carries_from: 0 },
             cycle: sizing::Cycle::default(),
@@ -307,7 +310,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Number of writes in flight: 0, 1 or 2. Includes a completed write that waits for an earlier
-    /// one.
+    /// one, or for [space](Log::is_write_blocked).
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
@@ -413,11 +416,12 @@ impl<D: Disk> Log<D> {
     }
 
     /// Blocks until all appended records are durable, and returns the latest durable sequence. If
-    /// those records need a new segment and it cannot be created, the log fails permanently instead
-    /// of waiting for space.
+    /// the disk has no space for those records or their segment, the log fails permanently instead of
+    /// waiting.
     pub fn flush(&mut self) -> Result<Sequence, Error> {
         self.is_held_back = false;
         self.disk.hold_back_jobs(false);
+        self.retry_writes()?;
         self.submit()?;
         while self.pending() {
             if self.is_stuck() && !self.disk.is_busy() {

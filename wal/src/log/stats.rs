@@ -33,4 +33,6 @@ pub struct Stats {
     pub segment_waits: u64,
     /// Failures to create the next segment because the disk was full.
     pub segments_failed: u64,
+    /// Writes of groups that have failed because the disk was full.
+    pub writes_failed: u64,
 }

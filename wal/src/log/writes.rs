@@ -3,7 +3,7 @@
 
 use super::{CurrentSegment, Log, Offset};
 use crate::buffer::{BLOCK_BYTES, Buffer};
-use crate::disk::{Completion, Disk, check_write_len, is_temporary};
+use crate::disk::{Completion, Disk, check_write_len, is_full, is_temporary};
 use crate::error::Error;
 use crate::group::{self, Group};
 use crate::record::{self, Sequence};
@@ -24,7 +24,14 @@ pub(super) struct GroupWrite {
     /// Whether the log moved on to a new segment for this write, which therefore begins with the
     /// carried state.
     is_head: bool,
-    done: bool,
+    /// Set once the write has completed. Until the group is durable, it may have to be written again.
+    buffer: Option<Buffer>,
+}
+
+impl GroupWrite {
+    pub(super) fn is_done(&self) -> bool {
+        self.buffer.is_some()
+    }
 }
 
 impl<D: Disk> Log<D> {
@@ -61,6 +68,7 @@ impl<D: Disk> Log<D> {
                     self.io("retire", segment, 0, result)?;
                     // Retiring the segment may have freed space.
                     self.retry_prepare_next()?;
+                    self.retry_writes()?;
                 }
             }
         }
@@ -76,14 +84,22 @@ impl<D: Disk> Log<D> {
     ) -> Result<(), Error> {
         let write = self.in_flight.iter_mut().find(|write| write.token == token);
         let write = write.expect("a disk reports each write once");
-        assert!(!write.done, "a write completed twice");
-        write.done = true;
+        assert!(!write.is_done(), "a write completed twice");
+        write.buffer = Some(buffer);
         let offset = write.offset;
         let bytes = write.bytes;
-        let result = result.and_then(|written| check_write_len(written, bytes));
-        self.io("write", offset.segment, offset.offset_bytes, result)?;
-        self.queue.reuse(buffer);
-        while let Some(write) = self.in_flight.pop_front_if(|write| write.done) {
+        match result.and_then(|written| check_write_len(written, bytes)) {
+            Err(source) if is_full(&source) => {
+                let file = segment::file_name(self.options.log, offset.segment);
+                self.record_write_failure(Error::io("write", file, offset.offset_bytes, source));
+            }
+            result => self.io("write", offset.segment, offset.offset_bytes, result)?,
+        }
+        if self.awaits_write_retry() {
+            return Ok(());
+        }
+        while let Some(write) = self.in_flight.pop_front_if(|write| write.is_done()) {
+            self.write_failure = None;
             if let Some(last_record) = write.last_record {
                 assert!(last_record > self.durable, "records become durable in order");
                 self.durable = last_record;
@@ -96,9 +112,22 @@ impl<D: Disk> Log<D> {
             debug_assert_eq!(write.token, self.stats.groups_finished, "groups finish in order");
             self.stats.records += write.records;
             self.stats.bytes += write.bytes as u64;
+            self.queue.reuse(write.buffer.expect("the write is done"));
         }
         if self.is_sealed() {
             self.seal_due = None;
+        }
+        Ok(())
+    }
+
+    /// Starts all writes again, with the same bytes at the same offsets. They must all be done.
+    pub(super) fn restart_writes(&mut self) -> Result<(), Error> {
+        for index in 0..self.in_flight.len() {
+            let write = &mut self.in_flight[index];
+            let buffer = write.buffer.take().expect("the write is done");
+            let Offset { segment, offset_bytes } = write.offset;
+            let result = self.disk.write(write.token, segment, offset_bytes, buffer);
+            self.io("write", segment, offset_bytes, result)?;
         }
         Ok(())
     }
@@ -133,7 +162,7 @@ impl<D: Disk> Log<D> {
         if self.queue.is_empty() || self.in_flight.len() >= self.options.in_flight_max {
             return false;
         }
-        if self.is_holding_back() {
+        if self.is_holding_back() || self.is_write_blocked() {
             return false;
         }
         self.in_flight.is_empty()
@@ -185,7 +214,7 @@ impl<D: Disk> Log<D> {
             records: group.records,
             acked_through: self.durable,
             is_head,
-            done: false,
+            buffer: None,
         });
         self.current.offset_bytes += bytes as u64;
         let result = self.disk.write(token, offset.segment, offset.offset_bytes, buffer);

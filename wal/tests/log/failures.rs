@@ -71,7 +71,7 @@ fn every_operation_fails_once_and_nothing_acknowledged_is_lost() {
                 disk.plan(operation, fault);
                 let mut model = Model::default();
                 let result = work(&disk, &mut model);
-                // Creating a segment is retried after a full disk, so the workload may continue.
+                // An operation is retried after a full disk, so the workload may continue.
                 let may_continue = pace == Pace::Stepwise || fault == Fault::Full;
                 assert!(
                     matches!(result, Err(Error::Io { .. })) || may_continue,

@@ -1,8 +1,8 @@
 //! A disk with no space for the next segment. The log continues in the current segment, and moves
-//! on as soon as there is space.
+//! on as soon as there is space. A write that finds no space is repeated.
 
 use cored_wal::testing::{Crash, Fault, MemoryDisk, Pace};
-use cored_wal::{Error, Log};
+use cored_wal::{Error, Log, Options};
 
 use crate::model::{DATA, Model, open, options};
 
@@ -115,20 +115,66 @@ fn a_log_that_gives_up_has_failed_and_lost_nothing() {
 }
 
 #[test]
-fn other_prepare_errors_and_enospc_on_a_write_fail_the_log() {
+fn other_prepare_errors_fail_the_log() {
     let (disk, _, mut log) = full(3);
     disk.plan(disk.operations(), Fault::Failed);
     log.retry_prepare_next().unwrap();
     assert!(!log.complete().unwrap_err().is_full());
+}
 
-    let disk = MemoryDisk::new(6);
-    let mut log = open(&disk, &options()).unwrap().log;
+/// Returns a log with two writes in flight, of which the one at `failing` has found no space.
+fn with_failed_write(seed: u64, failing: u64) -> (MemoryDisk, Model, Log<MemoryDisk>) {
+    let disk = MemoryDisk::new(seed);
+    let mut model = Model::default();
+    let options = Options { in_flight_max: 2, second_write_bytes: 1, ..options() };
+    let mut log = open(&disk, &options).unwrap().log;
     disk.set_pace(Pace::Stepwise);
-    log.append(0, DATA, &[b"torn"]);
-    disk.plan(disk.operations(), Fault::Full);
-    log.submit().unwrap();
+    for write in 0..2 {
+        if write == failing {
+            disk.plan(disk.operations(), Fault::Full);
+        }
+        model.append(&mut log, 0, DATA, vec![7; 3000]);
+        log.submit().unwrap();
+    }
+    assert_eq!(log.in_flight(), 2);
+    assert!(disk.finish(failing as usize));
     disk.finish_all();
-    let error = log.complete().unwrap_err();
+    assert_eq!(log.complete().unwrap(), None, "neither write counts as durable");
+    assert!(log.is_write_blocked() && log.is_stuck());
+    (disk, model, log)
+}
+
+#[test]
+fn a_write_that_finds_no_space_is_repeated() {
+    for seed in 0..20 {
+        let (disk, mut model, mut log) = with_failed_write(seed, seed % 2);
+        let assert_recovers = |model: &Model| {
+            for how in [Crash::Kill, Crash::Power] {
+                model.clone().check_recovery(&open(&disk.crash(how), &options()).unwrap()).unwrap();
+            }
+        };
+        model.append(&mut log, 0, DATA, vec![8; 100]);
+        log.submit().unwrap();
+        assert_recovers(&model);
+
+        disk.plan(disk.operations(), Fault::Full);
+        log.retry_writes().unwrap();
+        assert!(log.is_write_blocked() && !log.is_stuck());
+        assert_recovers(&model);
+        disk.finish_all();
+        assert_eq!((log.complete().unwrap(), log.stats().writes_failed), (None, 2));
+
+        assert_eq!(log.flush().unwrap().0, 3);
+        assert!(!log.is_write_blocked());
+        model.acknowledge(log.durable());
+        assert_recovers(&model);
+    }
+}
+
+#[test]
+fn a_log_that_gives_up_a_write_has_failed() {
+    let (_, _, mut log) = with_failed_write(1, 0);
+    let error = log.give_up().unwrap_err();
     assert!(error.is_full() && matches!(error, Error::Io { op: "write", .. }), "{error}");
-    assert!(log.retry_prepare_next().is_err(), "a failed write is permanent");
+    assert!(log.retry_writes().is_err());
 }

@@ -12,8 +12,8 @@ use super::DiskReserve;
 /// free space.
 pub(super) const STUCK_MS: u64 = 30_000;
 
-/// Retry interval when a log cannot open its next segment because of the descriptor limit.
-pub(super) const OPEN_RETRY_MS: u64 = 100;
+/// Retry interval when a write finds no space, or the next segment no descriptor.
+pub(super) const RETRY_MS: u64 = 100;
 
 /// New keys that need less space than this do not wake the thread, so that a light load stays cheap.
 const UNCHECKED_BYTES_MAX: u64 = 1 << 20;
@@ -31,7 +31,7 @@ pub struct LogReserve {
     new_recovery_bytes: u64,
     keeps_spares: bool,
     stuck_since_ms: Option<u64>,
-    open_retry_at_ms: u64,
+    retry_at_ms: u64,
 }
 
 impl LogReserve {
@@ -45,18 +45,20 @@ impl LogReserve {
             new_recovery_bytes: 0,
             keeps_spares: true,
             stuck_since_ms: None,
-            open_retry_at_ms: 0,
+            retry_at_ms: 0,
         }
     }
 
-    /// Call once per turn. Notifies the thread if the log has no space for its next segment, and
-    /// makes the log retry when space may be available. Fails if the log has failed or has waited
-    /// too long for space.
+    /// Call once per turn. Notifies the thread if the log has no space for a write or for its next
+    /// segment, and makes the log retry when space may be available. Fails if the log has failed or
+    /// has waited too long for space.
     pub fn turn<D: Disk>(&mut self, log: &mut Log<D>, now_ms: u64) -> Result<(), cored_wal::Error> {
+        self.check_timeout(log, now_ms)?;
         let state = &self.reserve.state;
         let stats = log.stats();
-        if stats.segments_failed > self.rejected {
-            self.rejected = stats.segments_failed;
+        let rejected = stats.segments_failed + stats.writes_failed;
+        if rejected > self.rejected {
+            self.rejected = rejected;
             self.reserve.found_full();
         }
         // Load this before `short`. If the reserves are released between the two loads, the next
@@ -70,14 +72,27 @@ impl LogReserve {
         if space_generation > self.space_generation {
             self.space_generation = space_generation;
             log.retry_prepare_next()?;
-        } else if log.is_out_of_descriptors() && now_ms >= self.open_retry_at_ms {
-            self.open_retry_at_ms = now_ms + OPEN_RETRY_MS;
+            log.retry_writes()?;
+        } else if log.is_write_blocked() && now_ms >= self.retry_at_ms {
+            self.retry_at_ms = now_ms + RETRY_MS;
+            log.retry_writes()?;
+        } else if log.is_out_of_descriptors() && now_ms >= self.retry_at_ms {
+            self.retry_at_ms = now_ms + RETRY_MS;
             (self.yield_descriptors)();
             log.retry_prepare_next()?;
         }
-        // The timeout runs while records are waiting for the next segment. It must not restart on
-        // each retry, during which `is_stuck` is false.
-        if !log.is_prepare_blocked() || !log.pending() || log.in_flight() > 0 {
+        Ok(())
+    }
+
+    /// Fails the log once its records have waited [`STUCK_MS`] for space. That time must not restart on
+    /// each retry, during which `is_stuck` is false.
+    fn check_timeout<D: Disk>(
+        &mut self,
+        log: &mut Log<D>,
+        now_ms: u64,
+    ) -> Result<(), cored_wal::Error> {
+        let awaits_segment = log.is_prepare_blocked() && log.pending() && log.in_flight() == 0;
+        if !awaits_segment && !log.is_write_blocked() {
             self.stuck_since_ms = None;
             return Ok(());
         }

@@ -13,6 +13,9 @@
 //! estimate. If that leaves no room, the disk *may be full*: the engine then starts a checkpoint, which
 //! yields the next measurement, and slows the writes until it is complete.
 //!
+//! A snapshot or a reflink copy can share the reserve's blocks, and deleting it would then free
+//! nothing. Such a file is replaced.
+//!
 //! If the logs and the data directory are on different file systems, each gets its own reserve.
 
 use std::fs::{self, OpenOptions};
@@ -31,6 +34,7 @@ use cored_wal::disk::is_full;
 
 use super::files::FILE_MODE;
 
+mod extents;
 mod log_reserve;
 mod sizing;
 mod space;
@@ -44,7 +48,8 @@ pub const RESERVE: &str = "reserve";
 /// Cap on the checkpoint's share of the reserve.
 const CHECKPOINT_BYTES_MAX: u64 = 256 << 20;
 
-/// Interval for polling free space after the reserve was released.
+/// Interval for polling free space after the reserve was released, and otherwise for checking that it
+/// is not shared.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A handle to the reserves. Clones share the same state.
@@ -177,20 +182,27 @@ impl ReserveThread {
         let manage = move || {
             // Wait until a fixed deadline. A timeout that restarted at each wake-up might never
             // expire while keys are added.
-            let mut poll_at = None;
+            let mut poll_at = Instant::now() + POLL_INTERVAL;
+            let mut was_short = false;
             loop {
-                let next = if state.short.load(SeqCst) {
-                    let poll_at = poll_at.get_or_insert_with(|| Instant::now() + POLL_INTERVAL);
-                    full.recv_timeout(poll_at.saturating_duration_since(Instant::now()))
-                } else {
-                    full.recv().map_err(|_| RecvTimeoutError::Disconnected)
-                };
-                match next {
+                let is_short = state.short.load(SeqCst);
+                if is_short && !was_short {
+                    // The member needs time to use the space that was just released.
+                    poll_at = Instant::now() + POLL_INTERVAL;
+                }
+                was_short = is_short;
+                match full.recv_timeout(poll_at.saturating_duration_since(Instant::now())) {
                     Ok(()) if state.wanted.swap(false, SeqCst) => drop(state.release()),
                     Ok(()) => state.check_estimate(),
                     Err(RecvTimeoutError::Timeout) => {
-                        state.poll();
-                        poll_at = None;
+                        poll_at = Instant::now() + POLL_INTERVAL;
+                        if is_short {
+                            state.poll();
+                        } else if state.reserves().iter().any(Reserve::is_shared) {
+                            state.make();
+                        } else {
+                            continue;
+                        }
                     }
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
@@ -341,10 +353,15 @@ impl Reserve {
         self.directory.join(RESERVE)
     }
 
-    /// The current size, or 0 if the file is sparse.
+    fn is_shared(&self) -> bool {
+        // A file system that cannot list extents does not share them either.
+        fs::File::open(self.path()).and_then(|file| extents::is_shared(&file)).unwrap_or(false)
+    }
+
+    /// The current size, or 0 if deleting the file would not free that much: it is sparse or shared.
     fn file_bytes(&self) -> u64 {
         match fs::metadata(self.path()) {
-            Ok(found) if found.blocks() * 512 >= found.len() => found.len(),
+            Ok(found) if found.blocks() * 512 >= found.len() && !self.is_shared() => found.len(),
             _ => 0,
         }
     }
@@ -357,7 +374,7 @@ impl Reserve {
         if !self.read_space()?.has_room_for(self.bytes) {
             return Ok(Allocation::NoRoom);
         }
-        // It may be sparse, or sized for other flags.
+        // It may be sparse, shared, or sized for other flags.
         self.release()?;
         let mut options = OpenOptions::new();
         let options = options.write(true).create(true).truncate(false).mode(FILE_MODE);

@@ -1,7 +1,7 @@
 //! Tests of allocating and releasing reserves, and of how logs react.
 
 use cored_engine::DiskSpace;
-use cored_wal::testing::MemoryDisk;
+use cored_wal::testing::{FaultRates, MemoryDisk};
 use cored_wal::{Log, Options};
 
 use super::log_reserve::*;
@@ -146,6 +146,37 @@ fn a_log_stuck_past_the_timeout_fails_with_the_disk_error() {
         reserve_of_log.turn(&mut log, 100_000 + STUCK_MS).expect_err("the timeout has expired");
     assert!(error.is_full(), "{error}");
     assert!(log.flush().is_err(), "and it has failed");
+}
+
+#[test]
+fn a_write_without_space_releases_the_reserve_and_is_retried_until_the_timeout() {
+    let (reserve, _thread) = DiskReserve::of(Vec::new());
+    let mut reserve_of_log = LogReserve::new(reserve.clone(), Box::new(|| ()));
+    let disk = MemoryDisk::new(1);
+    let mut log = Log::open(disk.clone(), Options::default(), |_| ()).expect("an empty log").0;
+    let mut turn = |log: &mut Log<MemoryDisk>, now_ms| {
+        log.complete().and_then(|_| reserve_of_log.turn(log, now_ms))
+    };
+    let write_without_space = |log: &mut Log<MemoryDisk>| {
+        disk.set_odds(FaultRates { full: 1_000_000, ..FaultRates::default() });
+        let sequence = log.append(0, 0, &[b"record"]);
+        log.submit().expect("the write starts");
+        sequence
+    };
+    let first = write_without_space(&mut log);
+    turn(&mut log, 0).expect("it waits");
+    assert!(reserve.state.wanted.load(SeqCst) && log.durable() < first);
+    disk.set_odds(FaultRates::default());
+    turn(&mut log, RETRY_MS).expect("it retries");
+    turn(&mut log, RETRY_MS).expect("there is space");
+    assert_eq!(log.durable(), first);
+
+    write_without_space(&mut log);
+    for now_ms in (STUCK_MS..2 * STUCK_MS).step_by(RETRY_MS as usize) {
+        turn(&mut log, now_ms).expect("it waits");
+    }
+    let error = turn(&mut log, 2 * STUCK_MS).expect_err("the timeout has expired");
+    assert!(error.is_full(), "{error}");
 }
 
 #[test]

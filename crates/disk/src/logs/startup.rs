@@ -71,8 +71,8 @@ impl<L: LogDirectory> Startup<'_, L> {
     ///
     /// # Errors
     /// A log is missing, corrupt, unusable, or belongs to another or an earlier member. No record
-    /// is lost. Only after [`Error::Rewrite`] may the caller retry without reading the identity
-    /// file again.
+    /// is lost. Only after [`Error::Rewrite`] and [`Error::Log`] may the caller retry without
+    /// reading the identity file again.
     pub fn open(&mut self) -> Result<Logs<L::Disk>, Error> {
         // The previous process may have been killed before its identity file was durable.
         let synced = self.fs.sync_directory(self.path);

@@ -19,7 +19,8 @@
 //! file.
 //!
 //! A segment is renamed into place only once all its blocks are written and durable. The log's
-//! writes therefore allocate no blocks, and every file with a segment name has a complete header.
+//! writes therefore allocate no blocks, unless the file system copies on write, and every file with a
+//! segment name has a complete header.
 
 use std::ffi::{CStr, CString};
 use std::io;

@@ -108,8 +108,30 @@ struct SegmentHandle {
 /// A group write in flight. The buffer stays here until the kernel no longer needs it.
 struct Write {
     token: u64,
+    /// Writes the part of `buffer` after `written_bytes`.
     operation: Operation,
     buffer: Buffer,
+    written_bytes: usize,
+}
+
+impl Write {
+    /// Takes the number of bytes that `operation` has written, and returns whether it must run again
+    /// for the rest. A disk that fills up writes what fits, and reports the reason only for the next
+    /// write.
+    fn advance(&mut self, written: usize) -> bool {
+        self.written_bytes += written;
+        let rest = &self.buffer[self.written_bytes..];
+        if written == 0 || rest.is_empty() || !written.is_multiple_of(BLOCK_BYTES) {
+            return false;
+        }
+        let Operation::Write { offset_bytes, start, bytes, .. } = &mut self.operation else {
+            unreachable!("a group is only written");
+        };
+        *offset_bytes += written as u64;
+        *start = rest.as_ptr();
+        *bytes = rest.len() as u32;
+        true
+    }
 }
 
 impl DirectDisk {
@@ -492,7 +514,7 @@ impl Disk for DirectDisk {
         let file = self.fd(segment)?;
         let start = buffer.as_ptr();
         let operation = Operation::Write { file, offset_bytes, start, bytes, durable: true };
-        self.writes.insert(id, Write { token, operation, buffer });
+        self.writes.insert(id, Write { token, operation, buffer, written_bytes: 0 });
         // SAFETY: the buffer stays in `writes` and its file in `files` until the completion is
         // received, because a segment is retired only after its writes complete. `drop` waits for
         // operations in flight.
@@ -512,17 +534,20 @@ impl Disk for DirectDisk {
                 }
                 continue;
             }
-            if cancelled {
+            let write = self.writes.get_mut(&id).expect("each write completes once");
+            let continues = match result {
+                Ok(written) => write.advance(written),
+                Err(_) => cancelled,
+            };
+            if continues {
                 // SAFETY: as in `write`; the buffer was kept.
-                unsafe { self.backend.start(id, self.writes[&id].operation) }?;
+                unsafe { self.backend.start(id, write.operation) }?;
                 continue;
             }
-            let write = self.writes.remove(&id).expect("each write completes once");
-            return Ok(Some(Completion::Written {
-                token: write.token,
-                buffer: write.buffer,
-                result,
-            }));
+            let Write { token, buffer, written_bytes, .. } =
+                self.writes.remove(&id).expect("it was just found");
+            let result = result.map(|_| written_bytes);
+            return Ok(Some(Completion::Written { token, buffer, result }));
         }
         Ok(None)
     }
@@ -562,5 +587,27 @@ impl Drop for DirectDisk {
 impl std::fmt::Debug for DirectDisk {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(out, "log {} in {}", self.log, self.directory.path().display())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_write_continues_after_its_whole_blocks() {
+        let buffer = Buffer::zeroed(3 * BLOCK_BYTES);
+        let start = buffer.as_ptr();
+        let bytes = buffer.len() as u32;
+        let operation =
+            Operation::Write { file: 0, offset_bytes: 8192, start, bytes, durable: true };
+        let mut write = Write { token: 1, operation, buffer, written_bytes: 0 };
+        assert!(write.advance(BLOCK_BYTES));
+        let Operation::Write { offset_bytes, start, bytes, .. } = write.operation else { panic!() };
+        assert_eq!((offset_bytes, bytes), (12288, 8192));
+        assert_eq!(start, write.buffer[BLOCK_BYTES..].as_ptr());
+        assert!(!write.advance(0), "it would never complete");
+        assert!(!write.advance(2 * BLOCK_BYTES));
+        assert_eq!(write.written_bytes, write.buffer.len());
     }
 }
