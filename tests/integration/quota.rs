@@ -1,4 +1,5 @@
-//! The quota of a cluster whose members have different ones. `maintenance.rs` tests a single member.
+//! The quota of a cluster whose members have different ones, and what counts toward it.
+//! `maintenance.rs` tests the alarm of a single member.
 
 use serde_json::json;
 
@@ -64,4 +65,30 @@ fn no_learner_minority_or_leader_lowers_the_quota() {
     wait_for_quota(&cluster, 2, MEDIUM);
     assert!(!accepts(&cluster, 2, MEDIUM));
     assert!(!accepts(&cluster, 2, 1), "the alarm is raised");
+}
+
+#[test]
+fn a_compaction_frees_a_large_value_that_was_rewritten_among_small_ones() {
+    if common::skips_other_server() {
+        return;
+    }
+    let cluster = Cluster::start_many(1, |_| vec![format!("--quota-backend-bytes={MEDIUM}")]);
+    let call = |path, body| assert_eq!(cluster.call(0, path, &body).0, 200, "{path}");
+    let mut http = Http::connect(cluster.ports()[0]);
+    for number in 0..200 {
+        http.put(&format!("k{number}"), "v").expect("a response").expect("written");
+    }
+    while accepts(&cluster, 0, SMALL) {}
+    // Its checkpoint takes the history.
+    call("/v3/maintenance/defragment", json!({}));
+    let revision = cluster.status(0)["header"]["revision"].clone();
+    call("/v3/kv/compaction", json!({ "revision": revision, "physical": true }));
+    let in_use_bytes = number(&cluster.status(0)["dbSizeInUse"]);
+    assert!((SMALL..SMALL + 10_000).contains(&in_use_bytes), "{in_use_bytes}");
+    let member = cluster.id(0).to_string();
+    call(
+        "/v3/maintenance/alarm",
+        json!({ "action": "DEACTIVATE", "memberID": member, "alarm": "NOSPACE" }),
+    );
+    assert!((0..7).all(|_| accepts(&cluster, 0, SMALL)));
 }

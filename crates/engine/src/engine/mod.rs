@@ -555,7 +555,7 @@ impl Engine {
             coordinator.checkpoint.begin_if_urgent(&mut self.core, fx);
         }
         self.queries.process_next(&mut self.core, fx);
-        if self.garbage.is_due {
+        if self.garbage.update_due(&self.core) {
             self.watches.update_pin(&self.core);
         }
         self.garbage.collect(&mut self.core, fx);

@@ -40,7 +40,7 @@ impl Store {
     /// lower layer.
     ///
     /// Only the active layer is collected, and only the versions from the previous bound on are
-    /// visited. The garbage in sealed layers is only measured.
+    /// visited. The garbage in sealed layers and in the checkpoint is only measured.
     pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
         let upto = upto.min(self.compacted);
         if upto > self.collected.upto {
@@ -70,7 +70,15 @@ impl Store {
             left -= removed + 1;
             self.collected.next = (revision, sub + 1);
         }
-        self.measure_sealed_garbage(left)
+        self.checkpoint.measure_garbage(&mut left);
+        self.measure_sealed_garbage(left) || self.has_unmeasured_garbage()
+    }
+
+    /// Whether [`Store::bytes_in_use`] rests on an estimate, which [`Store::collect`] would replace.
+    /// That can also be so after a swap or a range move.
+    #[inline]
+    pub fn has_unmeasured_garbage(&self) -> bool {
+        self.checkpoint.has_unmeasured_garbage()
     }
 
     /// Rolls back all versions above `through`.

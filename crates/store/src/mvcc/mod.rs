@@ -31,6 +31,7 @@ mod count;
 mod encode;
 mod extents;
 mod freeze;
+mod garbage_meter;
 mod hash;
 mod hidden_bytes;
 mod history;
@@ -389,9 +390,9 @@ impl Store {
 
     /// Key and value bytes of all versions, excluding garbage. O(1).
     ///
-    /// Garbage in the active layer still counts until it is collected, in a sealed one until it is
-    /// measured, and in a frozen one until the swap. Garbage in the checkpoint is estimated from
-    /// averages.
+    /// Garbage in the active layer still counts until it is collected, and in a sealed one until it
+    /// is measured. Garbage in the checkpoint is estimated until it is measured. [`Store::collect`]
+    /// does all of that.
     ///
     /// Between a range move and the next checkpoint, the result can be negative, and only the sum
     /// over the member's stores is meaningful. The old owner still counts the moved

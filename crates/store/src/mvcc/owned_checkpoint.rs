@@ -8,6 +8,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::checkpoint::{self, BlockRef, Checkpoint, History, HistoryMerge, KeyRef};
+use super::garbage_meter::GarbageMeter;
 use super::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 
@@ -16,6 +17,7 @@ pub(super) struct OwnedCheckpoint {
     /// Sorted and disjoint.
     owned: Vec<KeyRange>,
     sizes: OwnedSizes,
+    garbage: GarbageMeter,
 }
 
 /// This store's share of the checkpoint's sizes. A block can hold the keys of several stores. It
@@ -24,7 +26,6 @@ pub(super) struct OwnedCheckpoint {
 struct OwnedSizes {
     block_bytes: u64,
     logical_bytes: u64,
-    bytes_in_use: u64,
 }
 
 impl Default for OwnedCheckpoint {
@@ -33,6 +34,7 @@ impl Default for OwnedCheckpoint {
             checkpoint: None,
             owned: vec![KeyRange::all()],
             sizes: OwnedSizes::default(),
+            garbage: GarbageMeter::default(),
         }
     }
 }
@@ -44,6 +46,9 @@ impl OwnedCheckpoint {
         checkpoint: Arc<Checkpoint>,
         collected: Revision,
     ) -> Option<Arc<Checkpoint>> {
+        if !checkpoint.is_partial() {
+            self.garbage = GarbageMeter::default();
+        }
         let before = self.checkpoint.replace(checkpoint);
         self.measure(collected);
         before
@@ -99,9 +104,25 @@ impl OwnedCheckpoint {
         self.sizes.logical_bytes as usize
     }
 
-    /// Key and value bytes, minus estimated garbage.
+    /// Key and value bytes, minus garbage.
     pub(super) fn bytes_in_use(&self) -> usize {
-        self.sizes.bytes_in_use as usize
+        (self.sizes.logical_bytes - self.garbage.bytes()) as usize
+    }
+
+    /// Whether [`OwnedCheckpoint::measure_garbage`] has work. A partial checkpoint has lost some of the
+    /// blocks that count, so the work waits for the complete one.
+    #[inline]
+    pub(super) fn has_unmeasured_garbage(&self) -> bool {
+        !self.garbage.is_complete() && self.checkpoint.as_ref().is_some_and(|it| !it.is_partial())
+    }
+
+    /// Measures garbage until `visits` run out.
+    pub(super) fn measure_garbage(&mut self, visits: &mut usize) {
+        if self.has_unmeasured_garbage()
+            && let Some(checkpoint) = &self.checkpoint
+        {
+            self.garbage.measure(checkpoint, visits);
+        }
     }
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.
@@ -228,18 +249,19 @@ impl OwnedCheckpoint {
     pub(super) fn measure(&mut self, collected: Revision) {
         let Some(checkpoint) = &self.checkpoint else { return };
         let mut sizes = OwnedSizes::default();
+        // A partial checkpoint's new blocks would count the frozen versions a second time.
+        let blocks = checkpoint.complete_blocks();
         for range in &self.owned {
             for number in starting_in(checkpoint.blocks(), range) {
                 sizes.block_bytes += checkpoint.memory_bytes_of(number);
             }
-            // A partial checkpoint's new blocks would count the frozen versions a second time.
-            let blocks = checkpoint.complete_blocks();
             for block in &blocks[starting_in(blocks, range)] {
                 sizes.logical_bytes += block.bytes;
-                sizes.bytes_in_use += block.bytes - block.garbage_share(block.bytes, collected);
             }
         }
         self.sizes = sizes;
+        let owned = self.owned.iter().flat_map(|range| starting_in(blocks, range));
+        self.garbage.update(blocks, owned, collected);
     }
 }
 

@@ -128,14 +128,11 @@ impl Store {
 
     /// Measures the garbage in this store's sealed layers for at most `visits` versions, and
     /// returns whether more remain. Only a checkpoint can remove that garbage, and the next one may
-    /// be far off, but it must stop counting toward the quota now. A frozen layer is about to be
-    /// replaced, and is not worth the work.
+    /// be far off, but it must stop counting toward the quota now.
     pub(super) fn measure_sealed_garbage(&mut self, mut visits: usize) -> bool {
         let upto = self.collected();
-        for index in 0..self.sealed.len() {
-            let sealed = &self.sealed[index];
-            let is_measured = sealed.is_own && !self.is_frozen(&sealed.layer);
-            if is_measured && self.sealed[index].measure_garbage(upto, &mut visits) {
+        for sealed in &mut self.sealed {
+            if sealed.is_own && sealed.measure_garbage(upto, &mut visits) {
                 return true;
             }
         }

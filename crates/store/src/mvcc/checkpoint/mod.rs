@@ -22,6 +22,7 @@ mod cursor;
 mod deltas;
 mod entry;
 mod files;
+mod garbage;
 mod history;
 mod loaded;
 mod merge;
@@ -51,6 +52,7 @@ pub use values::{Readahead, ValueReader};
 
 pub(super) use block::{SegmentUse, version_bytes};
 pub(super) use builder::{BlockSlice, Blocks, Builder};
+pub(super) use garbage::GarbageWalk;
 pub(super) use merge::{is_garbage, merge, with_next};
 #[cfg(test)]
 pub(super) use row::BlockStats;

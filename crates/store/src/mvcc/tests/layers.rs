@@ -292,6 +292,51 @@ fn a_move_from_a_frozen_to_an_unfrozen_store_panics() {
 }
 
 #[test]
+fn garbage_in_the_checkpoint_is_measured_whatever_the_sizes_of_its_versions() {
+    for seed in 0..40 {
+        let mut random = cored_random::Random::new(seed);
+        let mut store = Store::default();
+        // Each has the key, the revision, and the value's size unless it is a tombstone.
+        let mut versions: Vec<(u8, i64, Option<usize>)> = Vec::new();
+        for at in 2..100 {
+            for sub in 0..1 + random.below(3) as u32 {
+                // The first key has large values, and enough of them for overflow blocks.
+                let key = if random.percent(40) { 0 } else { random.below(30) as u8 };
+                let is_live =
+                    versions.iter().rfind(|it| it.0 == key).is_some_and(|it| it.2.is_some());
+                if is_live && random.percent(20) {
+                    store.delete((Revision(at), sub), &[key]);
+                    versions.push((key, at, None));
+                } else {
+                    let len = random.index(if key == 0 { 5000 } else { 20 });
+                    store.put((Revision(at), sub), &[key], &vec![0; len], NONE);
+                    versions.push((key, at, Some(len)));
+                }
+            }
+        }
+        store.freeze(Revision(99));
+        let frozen = store.frozen().remove(0);
+        let mut checkpoints = Checkpoints::of([300, 1 << 20][seed as usize % 2]);
+        store.swap(checkpoints.build(Revision(99), &[&*frozen], Revision::ZERO));
+        let mut bound = 0;
+        while bound < 100 {
+            // A compaction can overtake the measurement for the one before it.
+            bound += 1 + random.below(5) as i64;
+            store.compact(Revision(bound));
+            store.collect(Revision(bound), 1 + random.index(20));
+            bound += random.below(3) as i64;
+            collect_all(&mut store, bound);
+            let kept = versions.iter().enumerate().filter(|(index, (key, at, len))| {
+                let next = versions[index + 1..].iter().find(|it| it.0 == *key);
+                *at >= bound || len.is_some() && next.is_none_or(|next| next.1 > bound)
+            });
+            let bytes: usize = kept.map(|(_, (.., len))| 1 + len.unwrap_or(0)).sum();
+            assert_eq!(store.bytes_in_use(), bytes as i64, "seed {seed}, compacted at {bound}");
+        }
+    }
+}
+
+#[test]
 fn garbage_in_the_checkpoint_does_not_count_as_in_use() {
     let mut store = Store::default();
     for at in 2..12 {
