@@ -30,6 +30,7 @@
 pub mod admission;
 pub mod auth;
 mod call;
+mod corruption;
 pub mod handover;
 pub mod http;
 pub mod methods;

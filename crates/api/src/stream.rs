@@ -28,6 +28,7 @@ pub struct Window(Rc<WindowState>);
 struct WindowState {
     bytes: Cell<Option<usize>>,
     allows_partial_rows: Cell<bool>,
+    requires_whole_message: Cell<bool>,
 }
 
 impl Window {
@@ -48,6 +49,15 @@ impl Window {
 
     pub(crate) fn allows_partial_rows(&self) -> bool {
         self.0.allows_partial_rows.get()
+    }
+
+    /// Has a response that fails padded to its announced length, before its error is returned.
+    pub fn require_whole_message(&self) {
+        self.0.requires_whole_message.set(true);
+    }
+
+    pub(crate) fn requires_whole_message(&self) -> bool {
+        self.0.requires_whole_message.get()
     }
 
     #[inline]

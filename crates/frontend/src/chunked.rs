@@ -1,21 +1,25 @@
 //! The body of a large response, produced as the client receives it.
+//!
+//! If the rest of it cannot be read, a gRPC client gets the status in the trailers. An HTTP client has
+//! already got the status 200. It gets the error as a line of JSON, and the transfer is then aborted,
+//! so that the client cannot take the first rows for the whole response.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use cored_api::LargeResponse;
 use cored_api::status::{Code, Status};
 use cored_api::stream::Window;
-use futures_lite::Stream;
+use futures_lite::{Stream, stream};
 use http::HeaderMap;
 use http_body::Frame;
 
 use super::chunk::{Chunk, UnsentChunks};
-use super::json::ChunkedJson;
+use super::json::{ChunkedJson, encoding_status, error_line};
 use super::{CallMeter, grpc};
 
-/// The rest of a response could not be read, so its stream is reset.
+/// The rest of a response could not be read, so its HTTP transfer is aborted.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the response was aborted")]
 pub(super) struct AbortError;
@@ -38,12 +42,15 @@ pub(super) enum Format {
     /// The bare value of a single key, already read (see `raw`). The response has no more rows,
     /// but keeps its memory reserved until the value is sent.
     Value(Option<Bytes>),
+    /// A JSON response has failed, and has only its error left to send.
+    Failed,
 }
 
 impl ChunkedBody {
     pub(super) fn grpc(response: LargeResponse, call: CallMeter) -> ChunkedBody {
         let len_bytes = Some(response.len_bytes);
         response.window.allow_partial_rows();
+        response.window.require_whole_message();
         ChunkedBody::new(response, Format::Grpc { len_bytes }, call)
     }
 
@@ -61,38 +68,74 @@ impl ChunkedBody {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Chunk>, AbortError>>> {
-        let Some(call) = &mut self.call else { return Poll::Ready(None) };
+        if self.call.is_none() {
+            return Poll::Ready(None);
+        }
         if let Format::Value(value) = &mut self.format
             && let Some(value) = value.take()
         {
             return Poll::Ready(Some(Ok(Frame::data(self.unsent.add(Chunk::plain(value))))));
         }
         ready!(self.unsent.poll_none(cx));
-        let chunk =
-            ready!(self.chunks.as_mut().poll_next(cx)).transpose().map_err(|_| AbortError)?;
+        if let Format::Failed = self.format {
+            return Poll::Ready(Some(Err(AbortError)));
+        }
+        let chunk = ready!(self.chunks.as_mut().poll_next(cx)).transpose();
+        let frame = match chunk.and_then(|chunk| self.encode(chunk)) {
+            Ok(frame) => frame,
+            Err(status) => self.fail(&status)?,
+        };
+        Poll::Ready(Some(Ok(frame.map_data(|chunk| self.unsent.add(chunk)))))
+    }
+
+    /// The frame for the next chunk, or for the end of the response.
+    fn encode(&mut self, chunk: Option<Bytes>) -> Result<Frame<Chunk>, Status> {
         let is_last = chunk.is_none();
         let frame = match (&mut self.format, chunk) {
             (Format::Grpc { len_bytes }, Some(chunk)) => Frame::data(match len_bytes.take() {
                 Some(len_bytes) => Chunk::first_part(len_bytes, chunk),
                 None => Chunk::plain(chunk),
             }),
-            (Format::Grpc { .. }, None) => {
-                let mut trailers = HeaderMap::with_capacity(1);
-                grpc::status_headers(None, &mut trailers);
-                Frame::trailers(trailers)
-            }
-            (Format::Value(_), _) => Frame::data(Chunk::plain(Bytes::new())),
+            (Format::Grpc { .. }, None) => trailers(None),
+            (Format::Value(_) | Format::Failed, _) => Frame::data(Chunk::plain(Bytes::new())),
             (Format::Json(json), chunk) => {
-                Frame::data(Chunk::plain(json.write(chunk.as_ref()).map_err(|_| AbortError)?))
+                Frame::data(Chunk::plain(json.write(chunk.as_ref()).map_err(encoding_status)?))
             }
         };
-        if is_last {
+        if is_last && let Some(mut call) = self.call.take() {
             call.finish(Code::Ok);
             call.messages_sent(1);
-            self.call = None;
         }
-        Poll::Ready(Some(Ok(frame.map_data(|chunk| self.unsent.add(chunk)))))
+        Ok(frame)
     }
+
+    /// The frame that tells the client why the response ends here.
+    fn fail(&mut self, status: &Status) -> Result<Frame<Chunk>, AbortError> {
+        if let Some(call) = &mut self.call {
+            call.finish(status.code);
+        }
+        // This releases the pinned revision and the memory for reading.
+        self.chunks = Box::pin(stream::empty());
+        match self.format {
+            Format::Grpc { .. } => {
+                self.call = None;
+                Ok(trailers(Some(status)))
+            }
+            Format::Json(_) => {
+                self.format = Format::Failed;
+                let mut text = BytesMut::from("\n");
+                error_line(status, &mut text);
+                Ok(Frame::data(Chunk::plain(text.freeze())))
+            }
+            Format::Value(_) | Format::Failed => Err(AbortError),
+        }
+    }
+}
+
+fn trailers(status: Option<&Status>) -> Frame<Chunk> {
+    let mut trailers = HeaderMap::with_capacity(2);
+    grpc::status_headers(status, &mut trailers);
+    Frame::trailers(trailers)
 }
 
 #[cfg(test)]
@@ -100,8 +143,6 @@ mod tests {
     use std::rc::Rc;
     use std::sync::Arc;
     use std::task::Waker;
-
-    use futures_lite::stream;
 
     use super::*;
     use crate::Meters;

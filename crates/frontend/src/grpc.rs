@@ -9,8 +9,7 @@ use std::task::Poll;
 use bytes::{Buf, Bytes};
 use cored_api::Caller;
 use cored_api::handover::Handover;
-use cored_api::shares::Charge;
-use cored_api::shares::memory::{PartialRequest, UNCHARGED_BYTES};
+use cored_api::shares::memory::{HeldInput, PartialRequest, UNCHARGED_BYTES};
 use cored_api::status::{Code, Status};
 use cored_http2::Head;
 use cored_proto::Method;
@@ -295,7 +294,7 @@ pub struct Messages<B> {
     /// The size of that chunk, which is allocated until all of it is consumed.
     chunk_bytes: usize,
     /// Covers the chunk until the call asks for its next message.
-    chunk_held: Option<Charge>,
+    chunk_held: Option<HeldInput>,
     /// The start of a message that spans chunks, including its frame header.
     partial: RequestBuffer,
     /// Ends the messages early, so that the call can move to another core.

@@ -4,8 +4,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 
 use bytes::{Bytes, BytesMut};
-use cored_api::shares::Charge;
-use cored_api::shares::memory::PartialRequest;
+use cored_api::shares::memory::{HeldInput, PartialRequest};
 use cored_api::status::{Code, Status};
 use http_body::{Body, Frame};
 
@@ -30,7 +29,7 @@ pub(super) struct RequestBuffer {
     allocated_bytes: usize,
     pub(super) held: PartialRequest,
     /// Replaces `held` between two messages.
-    rest: Option<Charge>,
+    rest: Option<HeldInput>,
 }
 
 impl RequestBuffer {

@@ -27,6 +27,7 @@ use futures_lite::future;
 use crate::admission::audit::AuditEntry;
 use crate::auth::authorize::Credential;
 use crate::call::Call;
+use crate::corruption::corrupt_status;
 use crate::methods::{Access, Handler, Size, properties};
 use crate::shares::Charge;
 use crate::shares::memory::UNCHARGED_BYTES;
@@ -296,7 +297,7 @@ impl Api {
                 return Ok(held);
             }
             // What waits in the queue is small, or charged.
-            let held = call.memory.hold_request(message.len() + input.queued_bytes())?;
+            let held = call.memory.hold_stream_input(message.len() + input.queued_bytes())?;
             self.delay_message(&who, call.method).await;
             input.push(message);
             if held.is_some() {
@@ -351,7 +352,9 @@ impl Api {
         }
         let call = readmitted.as_deref().unwrap_or(call);
         match serve(self, call, &mut requests, responses).await {
-            Err(status) if status == Status::CORRUPT => Err(Box::pin(self.corrupt_status()).await),
+            Err(status) if status == Status::CORRUPT => {
+                Err(Box::pin(corrupt_status(&self.queue)).await)
+            }
             end => end,
         }
     }

@@ -3,45 +3,24 @@
 //! A corrupt member gives up its leadership, and the leader executes all writes and transactions.
 //! So a failed write is retried, and a failed read is retried as a transaction. Its response must
 //! then fit into one message between members. Larger responses and streams fail with `Unavailable`,
-//! which makes etcd's clients retry or resume them at their next endpoint.
+//! which makes etcd's clients retry or resume them at their next endpoint. A response that has
+//! already begun is continued by `ranges::announced`.
 //!
 //! Leaving all retries to the client would not do: etcd's Go client retries a Range that fails with
 //! `Unavailable`, but not a Put, a DeleteRange or a Txn, even a read-only one.
-
-use std::time::Duration;
 
 use bytes::Bytes;
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::txn::cost;
 
 use crate::call::Call;
+use crate::corruption::{ATTEMPTS_MAX, RETRY_DELAY, corrupt_status, has_intact_peer};
 use crate::methods::{Handler, properties};
 use crate::ranges::read_txn::is_pinned_read;
-use crate::status::{Code, Status};
+use crate::status::Status;
 use crate::{Api, Response, decode, encode};
 
-/// Together, these allow for two leadership transfers.
-const RETRY_DELAY: Duration = Duration::from_millis(20);
-const ATTEMPTS_MAX: usize = 200;
-
-const REPAIRING: Status =
-    Status::fixed(Code::Unavailable, "this member is repairing corrupt data; use another member");
-
 impl Api {
-    /// Whether another member can serve what is corrupt here.
-    async fn has_intact_peer(&self) -> Result<bool, Status> {
-        Ok(self.queue.view().has_peers && !self.alarms().await?.is_raised(pb::AlarmType::Corrupt))
-    }
-
-    /// The status for a call that needs corrupt data, and that only its client can retry.
-    pub(crate) async fn corrupt_status(&self) -> Status {
-        match self.has_intact_peer().await {
-            Ok(true) => REPAIRING,
-            Ok(false) => Status::CORRUPT,
-            Err(status) => status,
-        }
-    }
-
     /// Retries a call that reads keys if it has failed with [`Status::CORRUPT`], and so has changed
     /// nothing.
     pub(super) async fn or_elsewhere(
@@ -55,7 +34,7 @@ impl Api {
             return served;
         }
         for _ in 0..ATTEMPTS_MAX {
-            if !self.has_intact_peer().await? {
+            if !has_intact_peer(&self.queue).await? {
                 break;
             }
             let served = match call.method {
@@ -77,7 +56,7 @@ impl Api {
                 served => return served,
             }
         }
-        Err(self.corrupt_status().await)
+        Err(corrupt_status(&self.queue).await)
     }
 
     async fn range_at_leader(
@@ -115,6 +94,7 @@ mod tests {
 
     use super::*;
     use crate::Caller;
+    use crate::corruption::REPAIRING;
     use crate::tests::double::World;
 
     #[test]

@@ -16,7 +16,7 @@ use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_store::txn;
 use cored_store::types::KeyRange;
 use cored_store::work::Meter;
-use futures_lite::stream::{self, Stream, StreamExt};
+use futures_lite::Stream;
 use prost::Message as _;
 use prost::encoding::{WireType, decode_varint, encode_varint, encoded_len_varint};
 
@@ -67,7 +67,7 @@ pub struct LargeResponse {
     pub len_bytes: u32,
     /// Chunks end after a field (at any depth) or after an embedded message's length prefix, never
     /// inside a row, unless [`Window::allow_partial_rows`] is called. The items of a repeated field are
-    /// contiguous. An error terminates the stream.
+    /// contiguous. An error terminates the stream; see [`Window::require_whole_message`].
     pub chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
     /// The next chunk may be asked for only once the previous one has been sent.
     pub window: Window,
@@ -81,7 +81,7 @@ impl fmt::Debug for LargeResponse {
 
 /// The rows of a range that is read in slices.
 pub(crate) struct Rows {
-    reader: Reader,
+    pub(super) reader: Reader,
     /// The protobuf field key of each row. That of sorted rows is always [`KVS`].
     pub(super) field_key: u8,
     rest: Remainder,
@@ -198,9 +198,9 @@ impl Rows {
         Ok(measured)
     }
 
-    /// How many bytes the next chunks must add to the last one to complete its rows.
-    pub(crate) fn unfinished_bytes(&self) -> usize {
-        self.rest.unfinished.len()
+    /// The bytes of its last row that the last chunk lacks, and that the next chunks add.
+    pub(crate) fn unfinished(&self) -> Range<usize> {
+        self.rest.unfinished.clone()
     }
 
     /// The next rows, or `None` at the end. The previous chunk must have been sent.
@@ -255,26 +255,6 @@ impl Rows {
             }
         }
         Ok(None)
-    }
-
-    /// Builds the client's response. `head` encodes everything but the rows.
-    pub(crate) async fn respond(
-        mut self,
-        head: impl FnOnce(RangeReply) -> Bytes,
-    ) -> Result<Response, Status> {
-        let RangeSummary { count, more, rows_bytes } = self.measure(true).await?;
-        let head = head(RangeReply { kvs: BytesMut::new(), more, count });
-        let len_bytes = head.len() as u64 + rows_bytes;
-        if len_bytes > MESSAGE_BYTES_MAX as u64 {
-            return Err(Status::RESPONSE_TOO_LARGE);
-        }
-        let window = Window::default();
-        self.read_on_demand(&window);
-        let rows = stream::try_unfold(self, |mut rows| async move {
-            Ok::<_, Status>(rows.next().await?.map(|chunk| (chunk, rows)))
-        });
-        let chunks = Box::pin(stream::once(Ok(head)).chain(rows));
-        Ok(Response::Large(LargeResponse { len_bytes: len_bytes as u32, chunks, window }))
     }
 }
 

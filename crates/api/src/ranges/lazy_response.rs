@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cored_engine::request::{LargeRange, RangeReply};
@@ -13,12 +14,15 @@ use cored_store::work::{BYTES_PER_KEY, Meter};
 use futures_lite::stream;
 use prost::encoding::{WireType, encode_varint};
 
+use crate::ranges::announced::AnnouncedRows;
 use crate::ranges::large::{KVS, LargeResponse, Response, Rows, needs_sorting, range_response};
+use crate::ranges::padding::Padding;
 use crate::ranges::reader::RangeSummary;
 use crate::request_queue::RequestQueue;
 use crate::shares::memory::Reservation;
 use crate::status::Status;
 use crate::stream::Window;
+use crate::{Api, Sleep};
 
 /// Rows that were already read are buffered up to this size. Responses up to this size are sent in
 /// one chunk.
@@ -50,8 +54,15 @@ pub(crate) struct LazyMessage {
 
 enum Section {
     Bytes(Bytes),
-    /// A range's rows, to be encoded with this field key, and what they are charged to.
-    Rows(u8, LargeRange, Option<Rc<Meter>>),
+    /// A range's rows, which take `len_bytes` with the field key `key`, and are charged to `meter`.
+    Rows {
+        key: u8,
+        range: LargeRange,
+        meter: Option<Rc<Meter>>,
+        len_bytes: u64,
+    },
+    /// Rows that have had their first pass, and hold their own memory.
+    Measured(Box<AnnouncedRows>),
 }
 
 /// Returns the limit on the bytes of rows that are read for one transaction or write. Without it, a
@@ -59,6 +70,25 @@ enum Section {
 pub(crate) fn read_meter() -> Rc<Meter> {
     let bytes_max = if cfg!(test) { 128 << 20 } else { MESSAGE_BYTES_MAX };
     Rc::new(Meter::new(bytes_max / BYTES_PER_KEY))
+}
+
+/// Builds the response to a `Range` of `rows`.
+pub(crate) async fn respond_with_rows(
+    api: &Api,
+    header: Option<pb::ResponseHeader>,
+    mut rows: Rows,
+) -> Result<Response, Status> {
+    let RangeSummary { count, more, rows_bytes } = rows.measure(true).await?;
+    let head = range_response(header, RangeReply { kvs: BytesMut::new(), more, count });
+    let len_bytes = head.len() as u64 + rows_bytes;
+    if len_bytes > MESSAGE_BYTES_MAX as u64 {
+        return Err(Status::RESPONSE_TOO_LARGE);
+    }
+    let window = Window::default();
+    rows.read_on_demand(&window);
+    let rows = Section::Measured(Box::new(AnnouncedRows::new(rows, rows_bytes)));
+    let reader = PartReader::new(api, [Section::Bytes(head), rows].into(), Reservation::default());
+    Ok(reader.into_response(len_bytes, window))
 }
 
 impl LazyMessage {
@@ -101,8 +131,9 @@ impl LazyMessage {
             Rows::new(queue, range.clone(), std::mem::take(held)).metered(meter.cloned());
         let measured = rows.measure(true).await?;
         *held = rows.into_held();
-        self.len_bytes += measured.rows_bytes;
-        self.sections.push_back(Section::Rows(key, range, meter.cloned()));
+        let len_bytes = measured.rows_bytes;
+        self.len_bytes += len_bytes;
+        self.sections.push_back(Section::Rows { key, range, meter: meter.cloned(), len_bytes });
         Ok(measured)
     }
 
@@ -130,28 +161,17 @@ impl LazyMessage {
 
     /// Turns the sections into a response. Fails with [`Status::RESPONSE_TOO_LARGE`] if it exceeds
     /// gRPC's limit.
-    pub(crate) async fn respond(
-        self,
-        queue: &Rc<RequestQueue>,
-        held: Reservation,
-    ) -> Result<Response, Status> {
+    pub(crate) async fn respond(self, api: &Api, held: Reservation) -> Result<Response, Status> {
         let LazyMessage { sections, len_bytes, kept_bytes } = self;
         if len_bytes > MESSAGE_BYTES_MAX as u64 {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
-        let mut reader = PartReader {
-            queue: Rc::clone(queue),
-            sections,
-            rows: None,
-            held,
-            kept: Reservation::default(),
-            window: None,
-        };
+        let mut reader = PartReader::new(api, sections, held);
         if len_bytes > KEPT_BYTES_MAX as u64 {
             let window = Window::default();
             let is_sorted = |section: &Section| match section {
-                Section::Rows(_, range, _) => needs_sorting(&range.request),
-                Section::Bytes(_) => false,
+                Section::Rows { range, .. } => needs_sorting(&range.request),
+                Section::Bytes(_) | Section::Measured(_) => false,
             };
             let account = reader.held.account().clone();
             if kept_bytes <= account.chunk_bytes_max() && !reader.sections.iter().any(is_sorted) {
@@ -164,15 +184,7 @@ impl LazyMessage {
                 let held_bytes = kept_bytes + reader.held.bytes();
                 reader.held = reader.held.start_sending(held_bytes);
             }
-            let chunks = stream::try_unfold(reader, |mut reader| async move {
-                Ok::<_, Status>(reader.next().await?.map(|chunk| (chunk, reader)))
-            });
-            let len_bytes = len_bytes as u32;
-            return Ok(Response::Large(LargeResponse {
-                len_bytes,
-                chunks: Box::pin(chunks),
-                window,
-            }));
+            return Ok(reader.into_response(len_bytes, window));
         }
         let mut message = BytesMut::with_capacity(len_bytes as usize);
         while let Some(chunk) = reader.next().await? {
@@ -186,19 +198,87 @@ struct PartReader {
     queue: Rc<RequestQueue>,
     sections: VecDeque<Section>,
     /// The rows being sent. `held` is moved into them until they are done.
-    rows: Option<Rows>,
+    rows: Option<Box<AnnouncedRows>>,
     held: Reservation,
     /// The memory of the sections that are bytes, unless `held` includes that.
     kept: Reservation,
     /// See [`Rows::read_on_demand`].
     window: Option<Window>,
+    sleep: fn(Duration) -> Sleep,
+    /// Once a read has failed: what completes the message, and the error that follows it.
+    failure: Option<(Padding, Status)>,
 }
 
 impl PartReader {
+    fn new(api: &Api, sections: VecDeque<Section>, held: Reservation) -> PartReader {
+        PartReader {
+            queue: Rc::clone(&api.queue),
+            sections,
+            rows: None,
+            held,
+            kept: Reservation::default(),
+            window: None,
+            sleep: api.settings.sleep,
+            failure: None,
+        }
+    }
+
+    fn into_response(self, len_bytes: u64, window: Window) -> Response {
+        let chunks =
+            stream::try_unfold((self, window.clone()), |(mut reader, window)| async move {
+                let chunk = reader.next_or_padding(&window).await?;
+                Ok::<_, Status>(chunk.map(|chunk| (chunk, (reader, window))))
+            });
+        Response::Large(LargeResponse {
+            len_bytes: len_bytes as u32,
+            chunks: Box::pin(chunks),
+            window,
+        })
+    }
+
+    /// Like [`PartReader::next`], but delays an error until the message is complete, if the transport
+    /// requires that.
+    async fn next_or_padding(&mut self, window: &Window) -> Result<Option<Bytes>, Status> {
+        let (mut padding, status) = match self.failure.take() {
+            Some(failure) => failure,
+            None => match self.next().await {
+                Err(status) if window.requires_whole_message() => (self.stop_reading(), status),
+                chunk => return chunk,
+            },
+        };
+        let Some(chunk) = padding.next() else { return Err(status) };
+        self.held.received(chunk.len());
+        self.failure = Some((padding, status));
+        Ok(Some(chunk))
+    }
+
+    /// Releases the pinned revisions and the memory for reading. Returns the rest of the message.
+    fn stop_reading(&mut self) -> Padding {
+        let mut padding = Padding::default();
+        if let Some(rows) = self.rows.take() {
+            rows.pad(&mut padding);
+            self.held = rows.into_held();
+        }
+        let mut kept_bytes = 0;
+        for section in self.sections.drain(..) {
+            match section {
+                Section::Bytes(bytes) => {
+                    kept_bytes += bytes.len();
+                    padding.add_bytes(bytes);
+                }
+                Section::Rows { len_bytes, .. } => padding.add_fields(len_bytes as usize),
+                Section::Measured(rows) => rows.pad(&mut padding),
+            }
+        }
+        self.kept = Reservation::default();
+        self.held = std::mem::take(&mut self.held).start_sending(kept_bytes);
+        padding
+    }
+
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(rows) = &mut self.rows {
-                if let Some(chunk) = rows.next().await? {
+                if let Some(chunk) = rows.next(self.sleep).await? {
                     return Ok(Some(chunk));
                 }
                 self.held = self.rows.take().expect("just seen").into_held();
@@ -208,15 +288,16 @@ impl PartReader {
                     self.held.received(bytes.len());
                     return Ok(Some(bytes));
                 }
-                Some(Section::Rows(key, range, meter)) => {
+                Some(Section::Rows { key, range, meter, len_bytes }) => {
                     let held = std::mem::take(&mut self.held);
                     let mut rows = Rows::new(&self.queue, range, held).metered(meter);
                     rows.field_key = key;
                     if let Some(window) = &self.window {
                         rows.read_on_demand(window);
                     }
-                    self.rows = Some(rows);
+                    self.rows = Some(Box::new(AnnouncedRows::new(rows, len_bytes)));
                 }
+                Some(Section::Measured(rows)) => self.rows = Some(rows),
                 None => return Ok(None),
             }
         }

@@ -79,7 +79,7 @@ impl Api {
             }
             // The revision was compacted in the meantime. Retry.
         };
-        parts.respond(&self.queue, held).await
+        parts.respond(self, held).await
     }
 
     /// Evaluates the transaction. Returns `None` if its revision was compacted in the meantime.

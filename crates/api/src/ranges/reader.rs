@@ -25,7 +25,7 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Reads slices of a range at its pinned revision.
 pub(crate) struct Reader {
-    queue: Rc<RequestQueue>,
+    pub(super) queue: Rc<RequestQueue>,
     pub(super) range: LargeRange,
     pub(crate) held: Reservation,
     /// If set, the reader is only a cursor. It reserves memory for each slice, and reads as much as

@@ -4,9 +4,10 @@
 
 use bytes::Bytes;
 use cored_engine::request::{
-    self, Error, Reply, Request, RequestId, Slice, SliceReply, StatusReply,
+    self, Error, LargeRange, Reply, Request, RequestId, Slice, SliceReply, StatusReply,
 };
 use cored_proto::etcdserverpb as pb;
+use cored_proto::mvccpb::KeyValue;
 use cored_store::auth::Permit;
 use cored_store::types::Revision;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -49,6 +50,26 @@ impl RequestQueue {
                 Err(Error::LeaderChanged) => {}
                 reply => return reply.map(Reply::typed),
             }
+        }
+    }
+
+    /// Like [`RequestQueue::slice`], but has the leader read all rows of the range, in a transaction.
+    pub(crate) async fn rows_at_leader(
+        &self,
+        range: &LargeRange,
+        held: Reservation,
+    ) -> Result<(Vec<KeyValue>, Reservation), Error> {
+        let request = pb::RangeRequest::clone(&range.request);
+        let request = pb::RangeRequest { revision: range.pin.0, serializable: false, ..request };
+        let request = Some(pb::request_op::Request::RequestRange(request));
+        let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
+        let (reply, held) =
+            self.call_with_reservation(Permit::MEMBER, Request::Txn(txn), held).await?;
+        let mut responses = reply.typed::<pb::TxnResponse>().body.responses;
+        match responses.pop().and_then(|op| op.response) {
+            Some(pb::response_op::Response::ResponseRange(range)) => Ok((range.kvs, held)),
+            // A response of the wrong kind is a bug in the leader, and counts as lost.
+            _ => Err(Error::Timeout),
         }
     }
 

@@ -30,11 +30,12 @@ use cored_store::auth::Permit;
 use cored_store::txn::{self, WriteSet, has_written};
 use cored_store::types::{KeyRange, Revision};
 use cored_store::work::Meter;
+use futures_lite::StreamExt as _;
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 
 use crate::auth::authorize::Credential;
-use crate::ranges::large::{KVS, Response};
+use crate::ranges::large::{KVS, LargeResponse, Response};
 use crate::ranges::lazy_response::{
     LazyMessage, PREV_KVS, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN, read_meter,
 };
@@ -74,9 +75,9 @@ impl Api {
         let respond = async {
             let mut builder = ResponseBuilder::new(self, revision, has_written, held)?;
             let message = builder.with_previous(encode(&response), PREV_KVS, &keys).await?;
-            message.respond(&self.queue, builder.held).await
+            message.respond(self, builder.held).await
         };
-        respond.await.map_err(|status| after_write(status, revision, has_written))
+        with_outcome(respond.await, revision, has_written)
     }
 
     /// Runs an already validated transaction.
@@ -101,9 +102,9 @@ impl Api {
             let mut builder = ResponseBuilder::new(self, revision, has_written, held)?;
             builder.written = WriteSet::for_txn(&txn);
             let message = builder.txn(&txn, &sent, response).await?;
-            message.respond(&self.queue, builder.held).await
+            message.respond(self, builder.held).await
         };
-        respond.await.map_err(|status| after_write(status, revision, has_written))
+        with_outcome(respond.await, revision, has_written)
     }
 
     /// Keeps the current revision and all later ones readable.
@@ -114,6 +115,22 @@ impl Api {
                 return Ok(pin);
             }
         }
+    }
+}
+
+/// Applies [`after_write`] to the error of a response, whether that occurs now or while it is sent.
+fn with_outcome(
+    served: Result<Response, Status>,
+    revision: Revision,
+    has_written: bool,
+) -> Result<Response, Status> {
+    let explain = move |status| after_write(status, revision, has_written);
+    match served.map_err(explain)? {
+        Response::Large(large) => {
+            let chunks = Box::pin(large.chunks.map(move |chunk| chunk.map_err(explain)));
+            Ok(Response::Large(LargeResponse { chunks, ..large }))
+        }
+        whole => Ok(whole),
     }
 }
 

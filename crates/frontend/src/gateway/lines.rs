@@ -24,7 +24,7 @@ use http::HeaderMap;
 use crate::Front;
 use crate::chunk::{Chunk, UnsentChunks};
 use crate::clock::Clock;
-use crate::json::{ChunkedJson, JsonSchema, encoding_status, error_object, write};
+use crate::json::{ChunkedJson, JsonSchema, encoding_status, error_line, write};
 use crate::relay::StreamEncoder;
 
 const START: &[u8] = b"{\"result\":";
@@ -186,10 +186,4 @@ impl StreamEncoder for Lines {
         }
         None
     }
-}
-
-pub(super) fn error_line(status: &Status, out: &mut BytesMut) {
-    out.extend_from_slice(b"{\"error\":");
-    error_object(status, out);
-    out.extend_from_slice(END);
 }

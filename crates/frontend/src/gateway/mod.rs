@@ -11,10 +11,11 @@ use bytes::{Bytes, BytesMut};
 use cored_api::shares::memory::Reservation;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
-use cored_api::{Call, Caller, Response as Message};
+use cored_api::{Call, Caller, LargeResponse, Response as Message};
 use cored_proto::Kind;
 use cored_proto::shape;
 use futures_lite::future::or;
+use futures_lite::stream::{StreamExt as _, iter};
 use http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
@@ -24,11 +25,13 @@ use super::chunked::{ChunkedBody, Format};
 use super::clock::Sleep;
 use super::json::encoding::{Encoding, invalid};
 use super::json::split::{self, Splitter};
-use super::json::{ChunkedJson, JsonSchema, encoding_status, error_object, read, write};
+use super::json::{
+    ChunkedJson, JsonSchema, encoding_status, error_line, error_object, read, write,
+};
 use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
 use super::relay::Relay;
 use super::{CallMeter, ConnectionInfo, Front, deadline, grpc};
-use lines::{Lines, error_line};
+use lines::Lines;
 
 /// A request's JSON may be this many times the maximum message size. base64 adds a third; escapes
 /// and whitespace rarely double it.
@@ -64,7 +67,7 @@ pub(super) async fn respond<B: IncomingBody>(
     let shape = |name| shape::find(name).expect("messages of the API have shapes");
     let forms =
         JsonSchema { input: shape(method.input()), output: shape(method.output()), encoding };
-    let values = ValueReader::new(body, origin);
+    let values = ValueReader::new(body, origin, method.kind());
     let caller = grpc::caller(&parts.headers, origin);
     match method.kind() {
         Kind::Unary => unary(front, call, caller, values, forms, due).await,
@@ -97,7 +100,7 @@ async fn unary<B: IncomingBody>(
         }
         let (response, mut held) = match progress?.response().await? {
             Message::Whole(response, held) => (response, held),
-            Message::Large(large) => return Ok(Err(large)),
+            Message::Large(large) => return Ok(Err(with_first_rows(large).await?)),
         };
         let mut json = to_json(&response, forms)?;
         // The text can be several times as large as the response. Without memory for it, a client that
@@ -134,6 +137,15 @@ async fn unary<B: IncomingBody>(
             failed(&status)
         }
     }
+}
+
+/// Reads the head of a large response and its first rows, while an error can still set the HTTP status.
+/// The response for a single key has no more than that.
+async fn with_first_rows(large: LargeResponse) -> Result<LargeResponse, Status> {
+    let mut rest = large.chunks.fuse();
+    let first: Vec<Bytes> = (&mut rest).take(2).try_collect().await?;
+    let chunks = Box::pin(iter(first).map(Ok).chain(rest));
+    Ok(LargeResponse { chunks, ..large })
 }
 
 fn to_json(response: &[u8], forms: JsonSchema) -> Result<BytesMut, Status> {
@@ -198,8 +210,8 @@ struct ValueReader<B> {
 }
 
 impl<B: IncomingBody> ValueReader<B> {
-    fn new(body: B, origin: &ConnectionInfo) -> ValueReader<B> {
-        let have = RequestBuffer::new(origin.memory.partial_request());
+    fn new(body: B, origin: &ConnectionInfo, kind: Kind) -> ValueReader<B> {
+        let have = RequestBuffer::new(origin.memory.partial_request_of(kind));
         ValueReader { body, have, splitter: Splitter::default(), is_unread: true }
     }
 

@@ -100,7 +100,8 @@ fn call_with_message(front: &Rc<Front>, call: Call, client: GrpcCall, mut messag
 fn call_with_body(front: &Rc<Front>, call: Call, client: GrpcCall, early: Bytes) {
     let method = call.method;
     let memory = call.memory.clone();
-    let mut messages = Messages::new(client.exchange.body(), memory.partial_request());
+    let held = memory.partial_request_of(method.kind());
+    let mut messages = Messages::new(client.exchange.body(), held);
     messages.set_chunk(early);
     if let Err(status) = messages.keep_chunk() {
         return client.advance(Err(status));
@@ -135,7 +136,8 @@ pub(super) fn resume(
     let SuspendedCall { options, began, state, unsent, .. } = suspended;
     let caller =
         Caller { memory: origin.memory.clone(), client: origin.client, ..Caller::default() };
-    let mut messages = Messages::new(exchange.body(), origin.memory.partial_request());
+    let held = origin.memory.partial_request_of(options.method.kind());
+    let mut messages = Messages::new(exchange.body(), held);
     messages.is_gzip = options.is_gzip;
     let meter = CallMeter::resume(&front.config, options.method, began);
     let stream = StreamingCall {

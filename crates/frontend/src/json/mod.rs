@@ -48,3 +48,10 @@ pub(super) fn error_object(status: &Status, out: &mut BytesMut) {
     write::string(status.text(), out);
     out.extend_from_slice(b"}");
 }
+
+/// Writes the line with which a response reports an error after its HTTP status has been sent.
+pub(crate) fn error_line(status: &Status, out: &mut BytesMut) {
+    out.extend_from_slice(b"{\"error\":");
+    error_object(status, out);
+    out.extend_from_slice(b"}\n");
+}

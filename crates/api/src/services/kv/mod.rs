@@ -20,6 +20,7 @@ use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 use crate::auth::authorize::Credential;
 use crate::call::Call;
 use crate::ranges::large::{Response, Rows, needs_sorting, range_response};
+use crate::ranges::lazy_response::respond_with_rows;
 use crate::ranges::read_txn::is_pinned_read;
 use crate::ranges::reader::RangeSummary;
 use crate::request_queue::{InFlight, Replied};
@@ -270,7 +271,7 @@ impl Api {
         let header = Some(self.queue.header(revision.0));
         // Slices need no quorum.
         let held = call.memory.reserve_for(true, Rows::reservation_bytes(&range.request)).await;
-        Rows::new(&self.queue, range, held).respond(|reply| range_response(header, reply)).await
+        respond_with_rows(self, header, Rows::new(&self.queue, range, held)).await
     }
 
     /// Pins a range that was read at the `current` revision, so that its rows can be dropped and read
@@ -367,7 +368,7 @@ impl Api {
         while responses.ready().await
             && let Some(mut bytes) = rows.next().await?
         {
-            let rest_bytes = rows.unfinished_bytes();
+            let rest_bytes = rows.unfinished().len();
             if offset == 0 {
                 bytes = stream_response(bytes, rest_bytes);
             }

@@ -26,6 +26,7 @@
 mod queue;
 mod request;
 mod stalls;
+mod stream_input;
 #[cfg(test)]
 mod tests;
 
@@ -46,6 +47,7 @@ use crate::status::{Code, Status};
 use queue::{Queue, Waiters};
 pub use request::PartialRequest;
 use stalls::Progress;
+pub use stream_input::HeldInput;
 
 /// A message of up to this size is not charged to the pool, because the fixed charge for each open
 /// stream covers it. Small calls thus never wait for memory.
@@ -129,6 +131,8 @@ struct Holder {
     waiters: Waiters,
     /// The requests that are being received, by number.
     partial: RefCell<BTreeMap<u64, request::Entry>>,
+    /// The size of all [`HeldInput`] of bidirectional streams.
+    stream_input_bytes: Cell<usize>,
     /// How fast the client sends its requests.
     receiving: Progress,
     /// How fast the client reads its responses.
@@ -203,6 +207,7 @@ impl Memory {
             memory: Rc::clone(&self.0),
             waiters: Waiters::default(),
             partial: RefCell::default(),
+            stream_input_bytes: Cell::new(0),
             receiving: Progress::default(),
             sending: Progress::default(),
             large_reads: Cell::new(0),

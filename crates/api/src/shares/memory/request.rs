@@ -17,7 +17,9 @@ use std::pin::pin;
 use std::task::{Poll, Waker};
 use std::time::Instant;
 
-use super::{Account, Class, EXHAUSTED, Holder, UNCHARGED_BYTES};
+use cored_proto::Kind;
+
+use super::{Account, Class, EXHAUSTED, HeldInput, Holder, UNCHARGED_BYTES};
 use crate::shares::Charge;
 use crate::status::Status;
 
@@ -36,12 +38,23 @@ pub struct PartialRequest {
     account: Account,
     /// The key in `Holder::partial`; `None` while nothing is charged.
     number: Option<u64>,
+    /// Whether the requests are those of a bidirectional stream.
+    is_of_stream: bool,
 }
 
 impl Account {
     /// An empty charge for a request that is being received.
     pub fn partial_request(&self) -> PartialRequest {
-        PartialRequest { account: self.clone(), number: None }
+        self.partial_request_of(Kind::Unary)
+    }
+
+    /// Like [`Account::partial_request`], for the requests of a call of this kind.
+    pub fn partial_request_of(&self, kind: Kind) -> PartialRequest {
+        PartialRequest {
+            account: self.clone(),
+            number: None,
+            is_of_stream: kind == Kind::BidiStream,
+        }
     }
 }
 
@@ -116,8 +129,11 @@ impl PartialRequest {
 
     /// Charges the connection for a buffer that the call keeps while it is not receiving; see
     /// [`Account::hold_request`].
-    pub fn hold(&self, bytes: usize) -> Result<Option<Charge>, Status> {
-        self.account.hold_request(bytes)
+    pub fn hold(&self, bytes: usize) -> Result<Option<HeldInput>, Status> {
+        if self.is_of_stream {
+            return self.account.hold_stream_input(bytes);
+        }
+        Ok(self.account.hold_request(bytes)?.map(HeldInput::from))
     }
 
     /// Waits for `more`, which yields the request's next bytes. Fails if the request is evicted

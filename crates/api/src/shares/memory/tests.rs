@@ -278,3 +278,18 @@ fn a_call_that_waits_for_memory_has_reached_a_limit() {
     let _waits = must_wait(&memory.account(), 1);
     assert!(cored_metrics::ClientLimit::Memory.reached_count() > before);
 }
+
+#[test]
+fn the_input_of_streams_exceeds_the_share_only_by_a_fixed_amount() {
+    let memory = memory(100);
+    let account = memory.memory.account(None);
+    let mut watchers = Vec::new();
+    while let Ok(held) = account.hold_request(UNIT) {
+        watchers.push(held);
+    }
+    let input = account.hold_stream_input(10 * UNIT).expect("it exceeds the share");
+    let more: Vec<_> = std::iter::from_fn(|| account.hold_stream_input(UNIT).ok()).collect();
+    assert_eq!(more.len(), 10);
+    drop((input, more));
+    assert!(account.hold_stream_input(20 * UNIT).is_ok());
+}
