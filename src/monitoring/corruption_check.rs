@@ -2,11 +2,13 @@
 //! log messages.
 //!
 //! ```text
-//! on startup       a member compares itself with the others       on mismatch, it exits
-//! periodically     the leader compares the others with itself     raises CORRUPT for the other member
-//! after compaction the leader compares all members at the         raises CORRUPT for the minority, or
-//!                  compaction revision                            for member 0 if there is no majority
+//! on startup     a member compares itself with the others     on mismatch, it exits
+//! periodically   the leader compares the others with itself   raises CORRUPT for the other member
+//! by default     the leader compares all members, within 1%   raises CORRUPT for the minority, or
+//!                of their time                                for member 0 if there is no majority
 //! ```
+//!
+//! etcd runs the last check only after a compaction, and never in a cluster that does not compact.
 //!
 //! Members are compared by their digest, a hash of all versions up to a revision. It is not that of
 //! HashKV, a CRC that cannot tell apart values that end in their own CRC. The hash is computed a
@@ -25,6 +27,7 @@ use cored_engine::request::{self, Error, HashReply, Reply, StatusReply};
 use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::auth::Permit;
+use cored_store::txn::TxnError;
 
 use crate::cluster::peers;
 use crate::failure::Failure;
@@ -33,9 +36,19 @@ use crate::shared::Shared;
 /// Per-peer timeout of the checks after startup. Hashing a large store is slow.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The pause after a compaction check is at least this multiple of the check's duration. This keeps
-/// the checks below 1% of a core, even for a large, frequently compacted store.
+/// The pause after a default check is at least this multiple of the time that the slowest member has
+/// taken. Each member thus spends at most 1% of its time on the checks, whatever the size of the store.
 const PAUSE_FACTOR: u32 = 100;
+
+/// In a default check, a peer may take this multiple of the leader's time, if that exceeds
+/// [`CHECK_TIMEOUT`].
+const PEER_TIMEOUT_FACTOR: u32 = 10;
+
+/// A peer is down if it takes this long for a request that reads no data.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// If compactions interrupt this many default checks in a row, the leader has a condition.
+const INTERRUPTIONS_MAX: u32 = 3;
 
 /// The member ID in the alarm when it is unknown which member is corrupt.
 const UNKNOWN: u64 = 0;
@@ -49,8 +62,24 @@ struct Digest {
     current: i64,
 }
 
-/// A member ID and its digest, if it responded.
-type PeerDigest = (u64, Option<Digest>);
+/// A peer's response to a request for its digest.
+struct PeerDigest {
+    member: u64,
+    digest: Result<Digest, Error>,
+    /// How long the peer has hashed.
+    took: Duration,
+}
+
+/// What the leader remembers from one default check to the next.
+#[derive(Default)]
+struct DefaultCheck {
+    /// The last revision and compaction revision at which all members matched.
+    matched: Option<(i64, i64)>,
+    /// How long the slowest member has hashed in the last check.
+    longest: Duration,
+    /// How many checks in a row a compaction has interrupted.
+    interruptions: u32,
+}
 
 /// The initial corruption check, which runs before clients are accepted. Fails with
 /// [`Failure::Inconsistent`] if a peer's hash differs.
@@ -75,8 +104,8 @@ pub(crate) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<()
     else {
         return Ok(());
     };
-    for (other, theirs) in others {
-        let Some(theirs) = theirs.filter(|theirs| theirs.hash != own.hash) else { continue };
+    for PeerDigest { member: other, digest, .. } in others {
+        let Some(theirs) = digest.ok().filter(|theirs| theirs.hash != own.hash) else { continue };
         let is_comparable = theirs.compact_revision == own.compact_revision;
         differs |= is_comparable;
         let what = if is_comparable { "hash" } else { "compact revision" };
@@ -120,17 +149,9 @@ pub(crate) fn start(queue: &Rc<RequestQueue>, shared: &Arc<Shared>) {
         let queue = Rc::clone(queue);
         let shared = Arc::clone(shared);
         runtime::spawn(async move {
-            // `checked` is the last compaction revision at which all members matched.
-            let mut checked = 0;
-            let mut pause = interval;
-            while wait(&shared, pause).await {
-                let began = Instant::now();
-                if !leads(&shared) {
-                    of_member().update(Reporter::HashChecks, None);
-                } else if let Err(error) = compare_compacted(&queue, &shared, &mut checked).await {
-                    tracing::warn!(%error, "failed to check hash KV");
-                }
-                pause = interval.max(began.elapsed() * PAUSE_FACTOR);
+            let mut check = DefaultCheck::default();
+            while wait(&shared, interval.max(check.longest * PAUSE_FACTOR)).await {
+                check.run(&queue, &shared).await;
             }
         });
     }
@@ -159,8 +180,8 @@ async fn compare(queue: &RequestQueue, shared: &Shared) -> Result<(), Error> {
         return Ok(());
     }
     let mut accused = None;
-    for (other, theirs) in &others {
-        let Some(theirs) = theirs else { continue };
+    for PeerDigest { member: other, digest, .. } in &others {
+        let Ok(theirs) = digest else { continue };
         let Some(text) = contradiction(&own, &now, theirs) else { continue };
         tracing::warn!(
             "leader-revision" = now.current,
@@ -174,7 +195,7 @@ async fn compare(queue: &RequestQueue, shared: &Shared) -> Result<(), Error> {
         );
         accused = accused.or(Some(*other));
     }
-    let count = others.iter().filter(|(_, theirs)| theirs.is_some()).count();
+    let count = others.iter().filter(|other| other.digest.is_ok()).count();
     tracing::info!("number-of-peers-checked" = count, "finished peer corruption check");
     // As in etcd, one member at a time.
     match accused {
@@ -199,87 +220,119 @@ fn contradiction(own: &Digest, now: &Digest, theirs: &Digest) -> Option<&'static
     }
 }
 
-/// On the leader: compares all members at the last compaction revision, unless they already matched
-/// there. Stores that do not fit in memory are skipped, because hashing them saturates the disk for
-/// minutes. That is a condition.
-async fn compare_compacted(
-    queue: &RequestQueue,
-    shared: &Shared,
-    checked: &mut i64,
-) -> Result<(), Error> {
-    let member = shared.identity.member;
-    let revision = compacted(queue).await?.compact_revision;
-    if revision <= *checked {
-        return Ok(());
-    }
-    let status = status(queue).await?;
-    let checkpoint_bytes = shared.latest.in_memory().map_or(0, |it| it.logical_bytes());
-    let store_bytes = checkpoint_bytes.max(status.db_bytes as u64);
-    let is_large = store_bytes > shared.plan.limit / 2;
-    let is_alone = status.members.len() == 1;
-    // The periodic check compares a store of any size.
-    let is_unchecked = is_large && !is_alone && shared.config.corrupt_check_time.is_none();
-    of_member().update(Reporter::HashChecks, is_unchecked.then(|| skipped(store_bytes, shared)));
-    if is_large || is_alone {
-        return Ok(());
-    }
-    let leader = id(member);
-    let timeout = format!("{}s", CHECK_TIMEOUT.as_secs());
-    tracing::info!("local-member-id" = leader, timeout, "starting compact hash check");
-    let own = digest(queue, revision).await?;
-    let mut digests = vec![(member, own.hash)];
-    let others = peer_digests(queue, member, revision, CHECK_TIMEOUT).await?;
-    for (other, theirs) in &others {
-        let reason = match theirs {
-            Some(theirs) if theirs.compact_revision == own.compact_revision => {
-                digests.push((*other, theirs.hash));
-                continue;
-            }
-            Some(_) => "the peer's CompactRevision doesn't match leader's CompactRevision",
-            None => "no response",
-        };
-        let peer = id(*other);
-        tracing::warn!("leader-id" = leader, "peer-id" = peer, reason, "Skipped peer's hash");
-    }
-    match judge(&digests, others.len() + 1) {
-        Verdict::Equal => {
-            let count = digests.len() - 1;
-            if count == others.len() {
-                *checked = revision;
-                tracing::info!(
-                    "number-of-peers-checked" = count,
-                    revision,
-                    "successfully checked hash on whole cluster"
-                );
-            }
+impl DefaultCheck {
+    /// Compares the members if this one leads, and updates the condition.
+    async fn run(&mut self, queue: &RequestQueue, shared: &Shared) {
+        self.longest = Duration::ZERO;
+        let mut result = Ok(());
+        if leads(shared) {
+            result = self.compare(queue, shared.identity.member).await;
         }
-        Verdict::Mismatch(members) => {
-            for accused in members {
-                tracing::warn!(
-                    "leader-id" = leader,
-                    "leader-revision" = revision,
-                    "leader-hash" = own.hash,
-                    "peer-ids" = id(accused),
-                    "quorum-exist" = accused != UNKNOWN,
-                    "Detected compaction hash mismatch"
-                );
-                let alarm = AlarmType::Corrupt;
-                alarm::change(queue, accused, alarm, AlarmAction::Activate).await?;
-            }
+        let is_interrupted = result.as_ref().is_err_and(is_compacted);
+        of_member().update(Reporter::HashChecks, self.count_interruption(is_interrupted));
+        if let Err(error) = result
+            && !is_interrupted
+        {
+            tracing::warn!(%error, "failed to check hash KV");
         }
     }
-    Ok(())
+
+    /// Compares all members at the current revision. It does so even if nothing was written since the
+    /// last check, because a member may have restarted with other data. Fails with
+    /// [`TxnError::Compacted`] if a compaction has kept a member from being compared.
+    async fn compare(&mut self, queue: &RequestQueue, member: u64) -> Result<(), Error> {
+        if status(queue).await?.members.len() == 1 {
+            return Ok(());
+        }
+        // A digest of "the current revision" would start over after each compaction, without end.
+        let revision = compacted(queue).await?.current;
+        let began = Instant::now();
+        let own = digest(queue, revision).await;
+        self.longest = began.elapsed();
+        let own = own?;
+        let timeout = CHECK_TIMEOUT.max(self.longest * PEER_TIMEOUT_FACTOR);
+        let others = peer_digests(queue, member, revision, timeout).await?;
+        let mut digests = vec![(member, own.hash)];
+        let mut is_interrupted = false;
+        for PeerDigest { member: other, digest, took } in &others {
+            self.longest = self.longest.max(*took);
+            let reason = match digest {
+                Ok(theirs) if theirs.compact_revision == own.compact_revision => {
+                    digests.push((*other, theirs.hash));
+                    continue;
+                }
+                Err(error) if !is_compacted(error) => "no response",
+                _ => {
+                    is_interrupted = true;
+                    "the peer's CompactRevision doesn't match leader's CompactRevision"
+                }
+            };
+            let peer = id(*other);
+            tracing::warn!(
+                "leader-id" = id(member),
+                "peer-id" = peer,
+                reason,
+                "Skipped peer's hash"
+            );
+        }
+        match judge(&digests, others.len() + 1) {
+            Verdict::Equal if digests.len() > others.len() => self.note_match(&own, others.len()),
+            Verdict::Equal => {}
+            Verdict::Mismatch(members) => accuse(queue, member, &own, members).await?,
+        }
+        if is_interrupted { Err(TxnError::Compacted.into()) } else { Ok(()) }
+    }
+
+    /// Logs that all members match, unless the last such line was about the same data.
+    fn note_match(&mut self, own: &Digest, peers: usize) {
+        let matched = Some((own.revision, own.compact_revision));
+        if std::mem::replace(&mut self.matched, matched) != matched {
+            tracing::info!(
+                "number-of-peers-checked" = peers,
+                revision = own.revision,
+                "successfully checked hash on whole cluster"
+            );
+        }
+    }
+
+    /// Records how a check has ended. Returns the condition, if the members are not being compared.
+    fn count_interruption(&mut self, is_interrupted: bool) -> Option<Finding> {
+        self.interruptions = if is_interrupted { self.interruptions + 1 } else { 0 };
+        if self.interruptions < INTERRUPTIONS_MAX {
+            return None;
+        }
+        let cause = format!(
+            "compactions have interrupted the last {} attempts of {} to compare the members' hashes",
+            self.interruptions,
+            of_member().member()
+        );
+        Some(Finding::new(Kind::HashCheckSkipped, cause))
+    }
 }
 
-fn skipped(store_bytes: u64, shared: &Shared) -> Finding {
-    let cause = format!(
-        "{} does not compare the members' hashes after a compaction, because the store has {} MiB, \
-         which is more than half of its {} MiB of memory",
-        of_member().member(),
-        store_bytes >> 20,
-        shared.plan.limit >> 20
-    );
-    Finding::new(Kind::HashCheckSkipped, cause)
+fn is_compacted(error: &Error) -> bool {
+    matches!(error, Error::Rejected(TxnError::Compacted))
+}
+
+/// Raises `CORRUPT` for `members`. `own` is the digest of the `leader`.
+async fn accuse(
+    queue: &RequestQueue,
+    leader: u64,
+    own: &Digest,
+    members: Vec<u64>,
+) -> Result<(), Error> {
+    for accused in members {
+        tracing::warn!(
+            "leader-id" = id(leader),
+            "leader-revision" = own.revision,
+            "leader-hash" = own.hash,
+            "peer-ids" = id(accused),
+            "quorum-exist" = accused != UNKNOWN,
+            "Detected compaction hash mismatch"
+        );
+        alarm::change(queue, accused, AlarmType::Corrupt, AlarmAction::Activate).await?;
+    }
+    Ok(())
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -321,12 +374,19 @@ async fn peer_digests(
     revision: i64,
     within: Duration,
 ) -> Result<Vec<PeerDigest>, Error> {
-    let within_ms = u64::try_from(within.as_millis()).expect("the timeout fits in u64");
+    let call = |member, revision, within: Duration| {
+        let within_ms = u64::try_from(within.as_millis()).expect("the timeout fits in u64");
+        queue.call(Permit::MEMBER, request::PeerHash { member, revision, within_ms })
+    };
     let mut responses = Vec::new();
     let members = status(queue).await?.members;
     for member in members.iter().map(|member| member.id).filter(|id| *id != local) {
-        let request = request::PeerHash { member, revision, within_ms };
-        let reply = queue.call(Permit::MEMBER, request).await;
+        // A member that is down must neither delay the check for long, nor count as slow.
+        let mut reply = call(member, -1, within.min(PROBE_TIMEOUT)).await;
+        let began = Instant::now();
+        if reply.is_ok() {
+            reply = call(member, revision, within).await;
+        }
         if let Err(error) = &reply {
             tracing::warn!(
                 "local-member-id" = id(local),
@@ -336,7 +396,7 @@ async fn peer_digests(
                 "failed hash kv request"
             );
         }
-        responses.push((member, reply.ok().map(read)));
+        responses.push(PeerDigest { member, digest: reply.map(read), took: began.elapsed() });
     }
     Ok(responses)
 }
@@ -374,6 +434,14 @@ mod tests {
         ] {
             assert_eq!(judge(digests, count), verdict, "{digests:?}");
         }
+    }
+
+    #[test]
+    fn only_repeated_interruptions_are_a_condition() {
+        let mut check = DefaultCheck::default();
+        let interrupted = [true, true, false, true, true, true, true, false];
+        let has_condition = interrupted.map(|it| check.count_interruption(it).is_some());
+        assert_eq!(has_condition, [false, false, false, false, false, true, true, false]);
     }
 
     #[test]

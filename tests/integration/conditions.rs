@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::common::cgroup::Cgroup;
 use crate::common::cluster::Cluster;
 use crate::common::grpc::{self, Stream};
 use crate::common::network::LinkState;
@@ -180,37 +179,5 @@ fn a_member_reports_that_its_directory_was_removed() {
     std::fs::rename(server.place.member(), server.place.data().join("moved")).expect("moved");
     wait_until("it says so", || {
         conditions(server.port()).iter().any(|it| it["cause"].to_string().contains("is gone"))
-    });
-}
-
-#[test]
-fn a_leader_reports_that_its_store_is_too_large_for_the_hash_check() {
-    let Some(cgroup) = Cgroup::with_memory("hashes", 128 << 20) else {
-        return common::skip("permission to create a cgroup with a memory limit");
-    };
-    let mut cluster = Cluster::alone();
-    cluster.members[0].process.kill();
-    cluster.restart_with(0, |command| {
-        cgroup.add(command.args(["--cores=1", "--compact-hash-check-time=100ms"]));
-    });
-    cluster.wait_ready(0);
-    let port = cluster.ports()[0];
-    let mut http = Http::connect(port);
-    let value = "v".repeat(1 << 20);
-    let mut put = || http.put("key", &value).expect("a response").expect("written");
-    let first = put();
-    let mut last = first;
-    for _ in 0..66 {
-        last = put();
-    }
-    // It need not start: the leader now has a member to compare itself with.
-    let learner = json!({ "peerURLs": ["http://127.0.0.1:1"], "isLearner": true });
-    assert_eq!(cluster.call(0, "/v3/cluster/member/add", &learner).0, 200);
-    assert_eq!(cluster.call(0, "/v3/kv/compaction", &json!({ "revision": first })).0, 200);
-    assert!(wait_for_condition(port, "hash_check_skipped").contains("128 MiB of memory"));
-    assert_eq!(cluster.call(0, "/v3/kv/compaction", &json!({ "revision": last })).0, 200);
-    assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
-    wait_until("it is cleared", || {
-        conditions(port).iter().all(|it| it["name"] != "hash_check_skipped")
     });
 }

@@ -348,7 +348,7 @@ fn falsify(data: &Path, value: &[u8], other: &[u8]) {
 /// Faulty RAM or a bug can change data before it is checksummed. The hash check is on by default;
 /// the flag only shortens its one-minute interval.
 #[test]
-fn divergent_data_with_valid_checksums_is_detected_at_compaction() {
+fn divergent_data_with_valid_checksums_is_detected_without_a_compaction() {
     if common::skips_other_server() {
         return;
     }
@@ -361,16 +361,12 @@ fn divergent_data_with_valid_checksums_is_detected_at_compaction() {
     let (status, put) =
         cluster.call(0, "/v3/kv/put", &json!({ "key": b64("a"), "value": b64(&right) }));
     assert_eq!(status, 200, "{put}");
-    let revision = &put["header"]["revision"];
     assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
     cluster.members[0].process.signal(libc::SIGTERM);
     cluster.members[0].process.end();
     falsify(&cluster.members[0].place.data(), &right, &wrong);
     cluster.restart(0);
     cluster.wait_ready(0);
-    assert_eq!(cluster.call(1, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
-    // Until both healthy members have compacted there is no majority, so an alarm for member ID 0
-    // may come first.
     let expected = json!({ "memberID": cluster.id(0).to_string(), "alarm": "CORRUPT" });
     wait_until("the alarm names this member", || {
         let (_, response) = cluster.call(1, "/v3/maintenance/alarm", &json!({}));

@@ -252,7 +252,7 @@ kinds! {
     }
     HashCheckSkipped "hash_check_skipped" Warning {
         set: "the members' data is not compared", cleared: "the comparison of the data is no longer skipped",
-        next: "Schedule the comparison with `--corrupt-check-time`, or raise the memory limit to twice the size of the store.",
+        next: "Compact less often, so that all members can hash their data between two compactions.",
         page: "corruption.md#consistency-checks"
     }
     ClockSkew "clock_skew" Warning {
