@@ -51,7 +51,7 @@ const FLAGS: &[Flag] = &[
         "1000",
         Form::Count,
         "Milliseconds without a heartbeat before a new leader is elected. Values below 1000 are treated\n\
-         as 1000. Increase it if the latency between members exceeds about 50 ms. A leader whose\n\
+         as 1000. Increase it if a round trip between members can exceed a fifth of it. A leader whose\n\
          process has exited is replaced immediately.",
     ),
     etcd(
@@ -478,9 +478,8 @@ const FLAGS: &[Flag] = &[
         "compact-hash-check-time",
         "1m",
         Form::Duration,
-        "Interval between checks for a new compaction. After one, the leader compares the\n\
-         data of all members at that revision, using less than 1% of a core. The feature gate\n\
-         CompactHashCheck=false disables this.",
+        "Interval at which the leader compares the data of all members. It waits longer if that would\n\
+         take more than 1% of a member's time. The feature gate CompactHashCheck=false disables this.",
     ),
     etcd(
         FEATURES,
@@ -548,7 +547,8 @@ const FLAGS: &[Flag] = &[
         "268435456",
         Form::Count,
         "Write a checkpoint after this many bytes of WAL, or sooner when new data fills its part\n\
-         of memory. If unset, the limit is lower for a small store and higher for a large one.",
+         of memory. If unset, the limit is lower on a file system below 4 GiB, and otherwise grows with\n\
+         the index.",
     ),
     own("disk-iops", "0", Form::Count, "The disk's limit in IOPS, at least 100. 0 for none."),
     own(
