@@ -19,6 +19,7 @@ use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::transfer::{Purpose, Senders};
 use cored_disk::checkpoints::{BuildError, Checkpoints, ThrottleOverride};
 use cored_disk::disk_reserve::DiskReserve;
+use cored_engine::order::Usage;
 use cored_engine::{BackgroundWork, CheckpointBuild, NeedsCheckpoint};
 use cored_peer::{CheckpointClient, Links, Route};
 use cored_store::mvcc;
@@ -70,6 +71,7 @@ impl Background {
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
         reserve: DiskReserve,
+        usage: Arc<Usage>,
         peers: CheckpointClient,
         replaced: impl Fn() + Send + 'static,
         wake_cores: impl Fn() + Send + 'static,
@@ -90,7 +92,9 @@ impl Background {
             checkpoints.tidy_up();
             // When the current build began, while it takes its steps.
             let mut build_began = None;
+            let mut loan = RepairLoan { usage, bytes: 0 };
             loop {
+                loan.update(&checkpoints);
                 let Some(job) = next_job(&received, &mut checkpoints) else { return };
                 match job {
                     Job::Build(build) => {
@@ -108,7 +112,7 @@ impl Background {
                         wake_cores();
                     }
                     Job::Copy(purpose, route) => {
-                        if try_copy(&mut checkpoints, &peers, purpose, &route, &reserve) {
+                        if try_copy(&mut checkpoints, &peers, purpose, &route, &reserve, &loan) {
                             replaced();
                         }
                         is_copying.store(false, Relaxed);
@@ -168,6 +172,23 @@ impl Background {
     }
 }
 
+/// The memory that a repair has borrowed for the values that no checkpoint has stored yet.
+struct RepairLoan {
+    usage: Arc<Usage>,
+    bytes: u64,
+}
+
+impl RepairLoan {
+    fn bytes_max(&self) -> u64 {
+        self.usage.memory.unused_bytes().saturating_add(self.bytes)
+    }
+
+    fn update(&mut self, checkpoints: &Checkpoints) {
+        let bytes = checkpoints.checkpoint().map_or(0, |it| it.supplied_bytes() as u64);
+        self.usage.memory.change_lent_bytes(std::mem::replace(&mut self.bytes, bytes), bytes);
+    }
+}
+
 /// Waits for the next job, and looks after the files meanwhile. Returns `None` at the exit.
 fn next_job(jobs: &Receiver<Job>, checkpoints: &mut Checkpoints) -> Option<Job> {
     loop {
@@ -212,8 +233,21 @@ pub(crate) fn copy(
     purpose: Purpose,
     route: &Route,
 ) -> io::Result<Option<Revision>> {
+    copy_within(checkpoints, peers, purpose, route, 0)
+}
+
+/// Like [`copy`]. A repair may take `memory_bytes` for lost values.
+fn copy_within(
+    checkpoints: &mut Checkpoints,
+    peers: &CheckpointClient,
+    purpose: Purpose,
+    route: &Route,
+    memory_bytes: u64,
+) -> io::Result<Option<Revision>> {
     let attempt = |checkpoints: &mut Checkpoints| {
-        let Some(request) = checkpoints.request(purpose) else { return Ok(None) };
+        let Some(request) = checkpoints.request_within(purpose, memory_bytes) else {
+            return Ok(None);
+        };
         let mut peer = peers.connect(route)?;
         peer.write_all(&request.encode())?;
         checkpoints.receive(&request, &mut peer).map_err(|error| {
@@ -249,12 +283,13 @@ fn try_copy(
     purpose: Purpose,
     route: &Route,
     reserve: &DiskReserve,
+    loan: &RepairLoan,
 ) -> bool {
     if matches!(purpose, Purpose::CatchUp { .. }) {
         let cause = format!("{} is far behind, and copies a checkpoint", of_member().member());
         of_member().update(Reporter::Copies, [Finding::about(Kind::CatchingUp, "copy", cause)]);
     }
-    let copied = copy(checkpoints, peers, purpose, route);
+    let copied = copy_within(checkpoints, peers, purpose, route, loan.bytes_max());
     of_member().update(Reporter::Copies, None);
     match copied {
         Ok(Some(revision)) => {

@@ -78,9 +78,16 @@ pub(super) fn assemble(recovered: Recovered) -> Result<Assembled, Failure> {
     let governor = Governor::new(&checkpoints.settings().cache, config);
     let sender = prepared.events.sender.clone();
     let replaced = move || drop(sender.send(Event::Replaced));
-    let background =
-        Background::start(checkpoints, reserve.clone(), peers, replaced, wake_cores(&meshes))
-            .map_err(system("start the checkpoint thread"))?;
+    let usage = Arc::clone(order.usage());
+    let background = Background::start(
+        checkpoints,
+        reserve.clone(),
+        usage,
+        peers,
+        replaced,
+        wake_cores(&meshes),
+    )
+    .map_err(system("start the checkpoint thread"))?;
     let (source, engine_requests) = standby::start(config, &plan, order.usage())?;
     let limits = front_limits(&prepared, &network, &members);
     let has_peers = members.others().next().is_some();

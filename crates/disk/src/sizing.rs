@@ -30,6 +30,14 @@ pub fn require_to_start(index_bytes: u64) -> Result<(), Error> {
     require(index_bytes, memory_to_start(index_bytes, 0))
 }
 
+/// Like [`require_to_start`], but the index must also leave the plan's margin free. A member that has
+/// a usable checkpoint must not give it up for one with which it could barely start.
+pub(crate) fn require_to_run(index_bytes: u64) -> Result<(), Error> {
+    let limit = cored_os::memory_bytes();
+    let margin_bytes = limit - MemoryPlan::usable_bytes(limit);
+    require(index_bytes, memory_to_start(index_bytes, 0) + margin_bytes)
+}
+
 /// Fails with [`Error::IndexMemory`] unless this process has `needed` bytes.
 pub(crate) fn require(index_bytes: u64, needed: u64) -> Result<(), Error> {
     let limit = cored_os::memory_bytes();

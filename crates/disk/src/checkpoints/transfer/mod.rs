@@ -46,7 +46,7 @@ mod request;
 mod tests;
 mod upload;
 
-use request::{LOST_BYTES_MAX, SegmentCopy};
+use request::{LOST_BYTES_MAX, LOST_KEYS_BYTES_MAX, SegmentCopy};
 pub use request::{Purpose, Request};
 pub use upload::{BUILD_TIMEOUT_MS, CheckpointSender, Upload, UploadStep};
 
@@ -116,6 +116,13 @@ impl Senders {
 impl Checkpoints {
     /// Returns the request to send to a peer, or `None` if this member needs no checkpoint.
     pub fn request(&mut self, purpose: Purpose) -> Option<Request> {
+        self.request_within(purpose, u64::MAX)
+    }
+
+    /// Like [`Checkpoints::request`]. The lost values that it asks for stay in memory until a
+    /// checkpoint has stored them. Together with the earlier ones, they exceed `memory_bytes` by less
+    /// than one value.
+    pub fn request_within(&mut self, purpose: Purpose, memory_bytes: u64) -> Option<Request> {
         if matches!(purpose, Purpose::Join { .. })
             && !std::mem::replace(&mut self.copied.has_searched, true)
         {
@@ -136,10 +143,19 @@ impl Checkpoints {
             && purpose == Purpose::Repair
         {
             request.segments.clear();
-            let lost = checkpoint.lost_values(LOST_BYTES_MAX).into_iter();
-            request.values = lost.map(|(key, value)| (value.version, key)).collect();
+            let bytes_max = memory_bytes.clamp(1, LOST_BYTES_MAX as u64) as usize;
+            let lost =
+                checkpoint.lost_values(bytes_max.saturating_sub(checkpoint.supplied_bytes()));
+            let mut keys_bytes = 0;
+            for (key, value) in lost {
+                if keys_bytes >= LOST_KEYS_BYTES_MAX {
+                    break;
+                }
+                keys_bytes += size_of_val(&value.version) + size_of_val(&key) + key.len();
+                request.values.push((value.version, key));
+            }
             if request.values.is_empty() {
-                // The peers have supplied everything, or the error was transient.
+                // The peers have supplied everything or all that fits, or the error was transient.
                 checkpoint.fault().inspect(|_| checkpoint.request_repair());
                 return None;
             }
@@ -261,8 +277,12 @@ impl Checkpoints {
         // The next startup would fail on a control state that does not decode.
         CheckpointState::of(&manifest).map_err(|error| corrupt(error.to_string()))?;
         // It would also fail if the index does not fit in memory.
-        sizing::require_to_start(sizing::index_bytes(&manifest.contents))
-            .map_err(|error| failed_in(&path)(io::Error::new(io::ErrorKind::OutOfMemory, error)))?;
+        let index_bytes = sizing::index_bytes(&manifest.contents);
+        let fits = match request.purpose {
+            Purpose::CatchUp { .. } => sizing::require_to_run(index_bytes),
+            Purpose::Join { .. } | Purpose::Repair => sizing::require_to_start(index_bytes),
+        };
+        fits.map_err(|error| failed_in(&path)(io::Error::new(io::ErrorKind::OutOfMemory, error)))?;
         let mut manifest = Manifest { number, member: self.identity.member, ..manifest };
         self.make_room(&manifest, request)?;
         let mut file = Download::create(self, &path)?;
@@ -359,11 +379,17 @@ fn receive_values(
     let mut supplied = 0;
     for (id, key) in &request.values {
         let mut len = [0; 4];
-        let mut bytes = Vec::new();
         from.read_exact(&mut len)?;
-        from.take(u32::from_le_bytes(len).into()).read_to_end(&mut bytes)?;
+        let len = u32::from_le_bytes(len);
         let value = checkpoint.version_at(key, *id).and_then(|version| version.stored());
-        supplied += usize::from(value.is_some_and(|value| checkpoint.supply(&value, bytes.into())));
+        // The index has the length, so no other value can be the lost one.
+        let Some(value) = value.filter(|value| value.place.len == len) else {
+            io::copy(&mut from.take(len.into()), &mut io::sink())?;
+            continue;
+        };
+        let mut bytes = vec![0; len as usize];
+        from.read_exact(&mut bytes)?;
+        supplied += usize::from(checkpoint.supply(key.clone(), &value, bytes.into()));
     }
     probe_if("a peer supplies a lost value", supplied > 0);
     tracing::info!(lost = request.values.len(), supplied, "fetched values from another member");

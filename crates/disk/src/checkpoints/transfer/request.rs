@@ -10,8 +10,12 @@ use cored_store::mvcc::checkpoint::{Contents, SegmentId, SegmentRef};
 use cored_store::probe::probe_if;
 use cored_store::types::{LaneId, Position, Revision};
 
-/// A request names lost values until they and their keys have this size.
+/// However much memory a member has, it asks for lost values only until they take this much.
 pub(super) const LOST_BYTES_MAX: usize = 64 << 20;
+
+/// It also stops once the list of their keys takes this much, because the peer holds that list, and
+/// may have less memory.
+pub(super) const LOST_KEYS_BYTES_MAX: usize = 4 << 20;
 
 /// Why a member needs a peer's checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

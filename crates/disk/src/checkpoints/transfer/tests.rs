@@ -297,6 +297,29 @@ fn the_values_of_a_truncated_or_missing_segment_are_fetched_from_a_peer() {
 }
 
 #[test]
+fn a_repair_holds_no_more_values_than_its_memory_allows() {
+    const MEMORY_BYTES: usize = 8 << 10;
+    let (_from, checkpoints) = TestDirectory::with_segments(100);
+    let (to, _) = TestDirectory::with_segments(100);
+    std::fs::remove_file(to.file(SEGMENT_1)).expect("removed");
+    let mut own = to.open();
+    let mut rounds = 0;
+    while let Some(request) = own.request_within(Purpose::Repair, MEMORY_BYTES as u64) {
+        let bytes = response(&sender_of(&checkpoints), &request);
+        own.receive(&request, &mut &bytes[..]).expect("valid");
+        let held_bytes = latest(&own).checkpoint.supplied_bytes();
+        assert!(held_bytes - held_bytes / request.values.len() < MEMORY_BYTES, "{held_bytes}");
+        let again = own.request_within(Purpose::Repair, MEMORY_BYTES as u64);
+        assert!(again.is_none(), "no checkpoint has stored the values yet");
+        assert_eq!(write(&mut own, [], 0).expect("a checkpoint").checkpoint.supplied_bytes(), 0);
+        rounds += 1;
+    }
+    assert!(rounds > 1 && latest(&own).checkpoint.fault().is_none(), "{rounds} rounds");
+    let own = to.open();
+    assert!((0..100).all(|number| value(latest(&own), number) == Some(1)));
+}
+
+#[test]
 fn a_peer_that_cannot_send_is_not_asked_forever() {
     let mut senders = Senders::default();
     let mut attempt = |offers_meanwhile: &[u64]| {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::super::cache::ValueCache;
 use super::super::stored_value::{StoredValue, ValueId};
 use super::super::value::Place;
-use super::super::version::VersionRef;
+use super::super::version::{VersionId, VersionRef};
 use super::block::SegmentUse;
 use super::files::{self, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef};
 use super::{Checkpoint, VersionAt};
@@ -37,6 +37,10 @@ const GAP_BYTES_MAX: u64 = 64 << 10;
 /// Readahead doubles with each disk read of a run, up to this size. The limit exists because a
 /// write to the WAL may have to wait for such a read.
 const READAHEAD_BYTES_MAX: u64 = 512 << 10;
+
+/// What a repair holds for each value besides its key and its bytes: its place in the request, and in
+/// the map of supplied values.
+const REPAIR_OVERHEAD_BYTES: usize = 256;
 
 /// A segment's location, and how much of it is still in use.
 #[derive(Clone)]
@@ -129,6 +133,8 @@ struct Repairs {
 struct SuppliedValue {
     /// The file in which the value was lost.
     file: FileId,
+    key: Bytes,
+    version: VersionId,
     bytes: Bytes,
 }
 
@@ -408,7 +414,8 @@ impl Checkpoint {
         let old = previous.faults.lock();
         let mut new = self.faults.lock();
         new.faulty.extend(old.faulty.iter().filter(|file| remains(file)));
-        let supplied = old.supplied.iter().filter(|(_, value)| remains(&value.file));
+        // A file remains until its last value is repaired, which can take many checkpoints.
+        let supplied = old.supplied.iter().filter(|(_, value)| self.is_still_lost(value));
         new.supplied.extend(supplied.map(|(id, value)| (*id, value.clone())));
         new.bad_values.extend(old.bad_values.iter().filter(|(file, _)| remains(file)));
         if let Some(fault) = new.bad_values.values().next() {
@@ -419,30 +426,45 @@ impl Checkpoint {
         }
     }
 
+    fn is_still_lost(&self, value: &SuppliedValue) -> bool {
+        let stored = self.version_at(&value.key, value.version).and_then(|it| it.stored());
+        stored.is_some_and(|stored| self.locate(stored.place).0 == value.file)
+    }
+
+    /// The memory of the values that peers have supplied, and that no checkpoint has stored yet.
+    pub fn supplied_bytes(&self) -> usize {
+        let repairs = self.faults.lock();
+        let bytes = |it: &SuppliedValue| it.key.len() + it.bytes.len() + REPAIR_OVERHEAD_BYTES;
+        repairs.supplied.values().map(bytes).sum()
+    }
+
     pub fn faulty_files(&self) -> BTreeSet<FileId> {
         self.faults.lock().faulty.clone()
     }
 
     /// Returns the values in faulty files that this member cannot read, with their keys. Stops once
-    /// their keys and values total `bytes_max`. Performs blocking I/O.
+    /// they would take `bytes_max` of memory if they were supplied. Performs blocking I/O.
     pub fn lost_values(&self, bytes_max: usize) -> Vec<(Bytes, StoredValue)> {
         let faulty = self.faulty_files();
-        let mut suspects = Vec::new();
-        let is_faulty = |number| faulty.contains(&self.segments[&number].file);
-        self.visit_stored(0..self.blocks.len(), is_faulty, |it| {
-            suspects.push((it.value, it.version.key))
-        });
-        suspects.sort_unstable();
         let mut reader = self.reader();
         let mut lost = Vec::new();
         let mut bytes = 0;
-        for (value, key) in suspects {
-            if bytes >= bytes_max {
-                break;
-            }
-            if reader.read(&value).is_err() {
-                bytes += key.len() + value.place.len as usize;
-                lost.push((Bytes::copy_from_slice(key), value));
+        // One segment at a time, because a list of all their values could be as large as the index.
+        for (number, _) in self.segments.iter().filter(|(_, it)| faulty.contains(&it.file)) {
+            let mut suspects = Vec::new();
+            let is_wanted = |other| other == *number;
+            self.visit_stored(0..self.blocks.len(), is_wanted, |it| {
+                suspects.push((it.value, it.version.key))
+            });
+            suspects.sort_unstable();
+            for (value, key) in suspects {
+                if bytes >= bytes_max {
+                    return lost;
+                }
+                if reader.read(&value).is_err() {
+                    bytes += key.len() + value.place.len as usize + REPAIR_OVERHEAD_BYTES;
+                    lost.push((Bytes::copy_from_slice(key), value));
+                }
             }
         }
         lost
@@ -450,12 +472,13 @@ impl Checkpoint {
 
     /// Keeps a peer's copy of a lost value in memory, until a checkpoint has stored it. Returns
     /// false if `bytes` do not have the length and the CRC that the index records for the value.
-    pub fn supply(&self, value: &StoredValue, bytes: Bytes) -> bool {
+    pub fn supply(&self, key: Bytes, value: &StoredValue, bytes: Bytes) -> bool {
         if !value.place.matches(&bytes) {
             return false;
         }
         let (file, _) = self.locate(value.place);
-        self.faults.lock().supplied.insert(value.id(), SuppliedValue { file, bytes });
+        let supplied = SuppliedValue { file, key, version: value.version, bytes };
+        self.faults.lock().supplied.insert(value.id(), supplied);
         true
     }
 }

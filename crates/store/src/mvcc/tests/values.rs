@@ -256,8 +256,8 @@ fn a_corrupt_value_fails_only_its_own_reads_until_it_is_supplied() {
     }
     assert_eq!(member.built().lost_values(usize::MAX), [(vec![0, 15].into(), lost)]);
 
-    assert!(!member.built().supply(&lost, vec![0; 96].into()));
-    assert!(member.built().supply(&lost, value(15).into()));
+    assert!(!member.built().supply(vec![0, 15].into(), &lost, vec![0; 96].into()));
+    assert!(member.built().supply(vec![0, 15].into(), &lost, value(15).into()));
     assert_eq!(member.get(15).ok(), Some(value(15)));
     assert_eq!(member.built().lost_values(usize::MAX), []);
     assert_eq!(member.checkpoint(), value(15));
@@ -272,7 +272,11 @@ fn the_fault_remains_until_every_lost_value_is_repaired() {
     member.checkpoint();
     for (key, lost) in [5, 25].map(|key| (key, member.corrupt(key))) {
         assert!(member.built().fault().is_some(), "{key} is lost");
-        assert!(member.built().supply(&lost, value(key.into()).into()));
+        assert!(member.built().supply(
+            key.to_be_bytes().to_vec().into(),
+            &lost,
+            value(key.into()).into()
+        ));
         member.checkpoint();
     }
     assert_eq!(member.built().fault(), None);
@@ -379,6 +383,6 @@ fn a_part_of_a_value_is_verified_even_after_the_whole_was_intact() {
     member.checkpoints.disk.flip_bit(file, whole.start + 500_005);
     assert!(matches!(member.get_part(500_000..500_010), Err(ReadError::Corrupt(_))));
     assert!(member.built().needs_repair());
-    assert!(member.built().supply(&stored, large.clone().into()));
+    assert!(member.built().supply(vec![0, 0].into(), &stored, large.clone().into()));
     assert_eq!(member.get_part(500_000..500_010).expect("a copy"), large[500_000..500_010]);
 }
