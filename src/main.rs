@@ -79,8 +79,8 @@ fn run() -> ExitCode {
     }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
     match cored_config::read(arguments, environment, process::limits::usable_cpus()) {
-        Ok((mut config, notices)) => {
-            process::limits::fit_to_memory(&mut config);
+        Ok((mut config, mut notices)) => {
+            process::limits::fit_to_memory(&mut config, &mut notices);
             process::init();
             start_housekeeping();
             if let Err(error) = logging::start(&config.log) {

@@ -1,9 +1,9 @@
 //! Checks machine and process limits at startup: file descriptors and CPUs. Otherwise the executors
 //! would fail later with more obscure errors.
 
-use cored_config::Config;
+use cored_config::{Config, Level, Notice};
 use cored_disk::logs;
-use cored_engine::memory::MemoryPlan;
+use cored_engine::memory::{MemoryPlan, write_bytes_max};
 use cored_os::{Resource, kernel, raise};
 
 use crate::failure::Failure;
@@ -30,14 +30,28 @@ pub fn usable_cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Applies `--memory-limit`. Unless `--cores` is set, also lowers the cores to what the memory allows.
-pub fn fit_to_memory(config: &mut Config) {
+/// Applies `--memory-limit`, and lowers `--max-request-bytes` to what the memory allows. Unless
+/// `--cores` is set, also lowers the cores.
+pub fn fit_to_memory(config: &mut Config, notices: &mut Vec<Notice>) {
     if let Some(bytes) = config.memory_limit_bytes {
         cored_os::state_memory_limit(bytes);
     }
     if config.scales_cores {
         let cores_max = MemoryPlan::cores_max(cored_os::memory_bytes());
         config.cores = config.cores.min(u16::try_from(cores_max).unwrap_or(u16::MAX));
+    }
+    // A request must have arrived before the engine can charge it. One that does not fit even in an
+    // empty member is therefore rejected by its length.
+    let plan = MemoryPlan::new(cored_os::memory_bytes(), config.cores);
+    let bytes_max = usize::try_from(write_bytes_max(plan.stored, 0)).unwrap_or(usize::MAX);
+    if config.max_request_bytes > bytes_max {
+        config.max_request_bytes = bytes_max;
+        notices.push(Notice {
+            level: Level::Warn,
+            text: "lowered --max-request-bytes, because larger requests do not fit in the memory limit",
+            key: "max-request-bytes",
+            value: bytes_max.to_string(),
+        });
     }
 }
 

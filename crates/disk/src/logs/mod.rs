@@ -23,6 +23,7 @@
 
 mod core_log;
 mod directory;
+mod replay_memory;
 mod retention;
 mod startup;
 

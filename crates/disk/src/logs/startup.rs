@@ -4,13 +4,12 @@
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use cored_engine::lane::{LogRecord, RecoveredLane};
 use cored_engine::replay::{CheckpointState, RecoverError, Recovery, new_cluster};
 use cored_engine::{EngineSettings, Setup};
 use cored_proto::etcdserverpb as pb;
-use cored_store::mvcc::{self, checkpoint::Checkpoint};
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::probe::probe;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId};
@@ -18,6 +17,7 @@ use cored_wal::{Log, Options, Record, RecoverySummary};
 
 use super::core_log::CoreLog;
 use super::directory::LogDirectory;
+use super::replay_memory::{LargeRevisions, ReplayMemory};
 use super::retention::SegmentRetention;
 use crate::Error;
 use crate::file_system::FileSystem;
@@ -181,8 +181,7 @@ impl<L: LogDirectory> Startup<'_, L> {
     fn read(&self, generation: Range<u16>) -> Result<Logs<L::Disk>, Error> {
         let was_single = self.identity.configuration.members.is_empty();
         let index = self.checkpoint.map_or(0, |checkpoint| checkpoint.index_bytes());
-        let memory =
-            VersionsMemory { limit: self.memory_bytes, index, versions: AtomicU64::new(0) };
+        let memory = ReplayMemory::new(self.memory_bytes, index);
         let mut logs =
             self.map(generation.clone(), |log| self.read_log(log, &generation, &memory))?;
         memory.check()?;
@@ -199,12 +198,14 @@ impl<L: LogDirectory> Startup<'_, L> {
         &self,
         id: u16,
         generation: &Range<u16>,
-        memory: &VersionsMemory,
+        memory: &ReplayMemory,
     ) -> Result<LogRead<L::Disk>, Error> {
         let own = (id - generation.start..self.identity.lanes).step_by(generation.len());
         let empty = |lane| (lane, RecoveredLane::new(self.state.cut(lane)));
         let lanes = own.map(LaneId).map(empty).collect();
-        let mut replay = LogReplay { id, lanes, retained: SegmentRetention::default(), memory };
+        let retained = SegmentRetention::default();
+        let mut replay =
+            LogReplay { id, lanes, retained, memory, large: LargeRevisions::default() };
         let mut added = Ok(());
         let opened = self.directory.disk(id).and_then(|disk| {
             Log::open(disk, self.options(id), |record| {
@@ -250,7 +251,8 @@ struct LogReplay<'a> {
     id: u16,
     lanes: Vec<(LaneId, RecoveredLane)>,
     retained: SegmentRetention,
-    memory: &'a VersionsMemory,
+    memory: &'a ReplayMemory,
+    large: LargeRevisions,
 }
 
 impl LogReplay<'_> {
@@ -266,9 +268,10 @@ impl LogReplay<'_> {
         if let Some(index) = index {
             self.retained.append(segment, LaneId(lane), index, 0);
         }
-        let is_replayed = index > Some(past.cut().index);
-        let bytes = if is_replayed { mvcc::version_bytes(&record.body) as u64 } else { 0 };
-        if self.memory.add(bytes) {
+        if index > Some(past.cut().index) {
+            self.memory.add(lane, &record.body, &mut self.large);
+        }
+        if self.memory.check().is_ok() {
             past.add(&record).map_err(corrupt)?;
         }
         Ok(())
@@ -350,31 +353,4 @@ pub(super) fn check_generation(
         }
     }
     Ok(())
-}
-
-/// Tracks the memory needed to replay the key versions in the logs. A member that restarts with an
-/// unchanged memory limit always has enough.
-struct VersionsMemory {
-    limit: u64,
-    /// Memory that the checkpoint has taken.
-    index: u64,
-    /// Memory needed by the versions read so far.
-    versions: AtomicU64,
-}
-
-impl VersionsMemory {
-    /// Accounts for more versions. Returns whether they fit.
-    fn add(&self, bytes: u64) -> bool {
-        self.needed(self.versions.fetch_add(bytes, Relaxed) + bytes) <= self.limit
-    }
-
-    fn needed(&self, versions: u64) -> u64 {
-        cored_engine::memory::memory_to_start(self.index, versions)
-    }
-
-    fn check(self) -> Result<(), Error> {
-        let limit = self.limit;
-        let needed = self.needed(self.versions.load(Relaxed));
-        if needed <= limit { Ok(()) } else { Err(Error::Memory { limit, needed }) }
-    }
 }

@@ -25,6 +25,7 @@ use raft::eraftpb::MessageType;
 use crate::engine::transfer::disk_comparison::DiskComparison;
 use crate::engine::{core::Core, peer_message::PeerMessage, turn::Effects};
 use crate::lane::{CommittedEntry, ELECTION_TICKS, Output, RaftMessage};
+use crate::memory::{self, ASSUMED_STORED_BYTES, ORDINARY_WRITE_BYTES};
 
 /// How long a log must be idle before the commit indexes are logged in a write of their own. With a
 /// few client writes per second, the next entries are logged sooner, and carry the commit indexes.
@@ -281,14 +282,13 @@ impl LogWriter {
         fx: &mut Effects,
     ) -> Option<LaneProgress> {
         let now_ms = core.now_ms();
-        let group = &mut core.lanes[lane_index].group;
-        let lane = group.lane();
         let mut out = Output::default();
-        group.drain(&mut out);
+        core.lanes[lane_index].group.drain(&mut out);
         let memory = &core.order.usage().memory;
         out.behind.retain(|to| !memory.leaves_behind(*to));
-        out.messages
-            .retain(|message| message.entries.is_empty() || !memory.leaves_behind(message.to));
+        out.messages.retain(|message| !withhold(core, lane_index, message, fx));
+        let group = &mut core.lanes[lane_index].group;
+        let lane = group.lane();
         let kept = group.evicted_index();
         for to in out.behind.drain(..) {
             fx.peers.push((to, PeerMessage::NeedsCheckpoint { lane, kept }));
@@ -359,4 +359,30 @@ impl LogWriter {
     pub fn leave(&mut self) {
         self.comparison.leave();
     }
+}
+
+/// Returns whether `message` must not be sent, because its receiver lacks the memory for the entries.
+/// A member that is too small for one entry is told to copy a checkpoint, once that can contain it.
+fn withhold(core: &Core, lane_index: usize, message: &RaftMessage, fx: &mut Effects) -> bool {
+    let Some(largest) = message.entries.iter().max_by_key(|entry| entry.data.len()) else {
+        return false;
+    };
+    let usage = &core.order.usage().memory;
+    if usage.leaves_behind(message.to) {
+        return true;
+    }
+    let bytes = largest.data.len() as u64;
+    if bytes <= ORDINARY_WRITE_BYTES {
+        return false;
+    }
+    let budget = usage.budget_of(message.to);
+    if bytes <= memory::entry_bytes_max(budget.unwrap_or(ASSUMED_STORED_BYTES)) {
+        return false;
+    }
+    let state = &core.lanes[lane_index];
+    if budget.is_some() && largest.index <= state.cuts.current().index {
+        let needs = PeerMessage::NeedsCheckpoint { lane: state.lane(), kept: largest.index };
+        fx.peers.push((message.to, needs));
+    }
+    true
 }

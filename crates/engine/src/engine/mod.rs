@@ -230,7 +230,7 @@ impl Engine {
             }
             Input::Persisted(turn) => {
                 let entry_bytes = self.log.persisted(core, turn, fx);
-                self.growth.persisted(core, entry_bytes, fx);
+                self.growth.add_entries(core, entry_bytes, fx);
             }
             Input::LogProgress { is_paced } => self.log.progressed(core.now_ms(), is_paced),
             Input::Paused { pause_ms } => self.log.skip_pause(pause_ms, core.now_ms()),

@@ -8,6 +8,10 @@ const LIMIT_BYTES_MIN: u64 = 64 << 20;
 /// The stored data gets half of what the limit has beyond this.
 const WORKING_BYTES: u64 = 48 << 20;
 
+/// The budget for stored data of a member that has not reported its own: that of the smallest
+/// supported limit.
+pub(crate) const ASSUMED_STORED_BYTES: u64 = ((256 << 20) - WORKING_BYTES) / 2;
+
 /// A busy core's executor, buffers and allocator pages, as measured.
 const CORE_BYTES: u64 = 4 << 20;
 
@@ -34,8 +38,8 @@ pub struct MemoryPlan {
     pub limit: u64,
     /// The replicated data: the index, leases and their keys, users and limits.
     pub stored: u64,
-    /// Is lent, together with what the stored data leaves unused: to deletions, lists of a lease's keys,
-    /// new versions, forwarded requests and connections.
+    /// Is lent, together with what the stored data leaves unused: to large revisions, lists of a
+    /// lease's keys, new versions, repairs, forwarded requests and connections.
     pub loans: u64,
     /// Nothing uses it. A member that reaches it is short of memory.
     pub margin: u64,
@@ -151,7 +155,7 @@ impl MemoryPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::memory_to_start;
+    use crate::memory::{memory_to_start, revision_bytes_max};
 
     fn plans() -> impl Iterator<Item = MemoryPlan> {
         let limits = (0..200).map(|step| (1.07_f64.powi(step) * 16e6) as u64);
@@ -176,6 +180,22 @@ mod tests {
             let versions_bytes = VERSIONS_PER_THRESHOLD * memory.versions_bytes_max;
             let needed_bytes = memory_to_start(plan.stored + versions_bytes, versions_bytes);
             assert!(needed_bytes <= memory.usable_bytes, "{plan:?}");
+        }
+    }
+
+    /// Otherwise a leader could log a revision that no quorum takes. A follower's stored data can
+    /// exceed the leader's estimate by a quarter of the budget.
+    #[test]
+    fn a_voter_can_take_every_revision_that_its_leader_accepts() {
+        for plan in plans().filter(|plan| plan.limit >= 256 << 20) {
+            for stored_bytes in [0, plan.stored / 2, plan.stored] {
+                let own_bytes = stored_bytes + plan.stored / 4;
+                let headroom_bytes = plan.for_engine(false).headroom_bytes(own_bytes, 0);
+                assert!(
+                    revision_bytes_max(plan.stored, stored_bytes) <= headroom_bytes,
+                    "{plan:?}"
+                );
+            }
         }
     }
 

@@ -17,6 +17,7 @@ use bytes::{Bytes, BytesMut};
 use cored_proto::coredpb::RosterEntry;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, Permit};
+use cored_store::mvcc::VERSION_BYTES;
 use cored_store::redo::Chunks;
 use cored_store::standby::SourceRecord;
 use cored_store::tenants::Limit;
@@ -156,6 +157,14 @@ pub struct Import {
     pub is_last: bool,
 }
 
+impl Import {
+    /// The memory that the versions of its revisions take.
+    pub fn version_bytes(&self) -> usize {
+        let chunks = self.revisions.iter().flat_map(Chunks::chunks);
+        chunks.map(|chunk| chunk.bytes().len() + chunk.count() * VERSION_BYTES).sum()
+    }
+}
+
 impl Request {
     /// The request's key, if it concerns exactly one. Most requests do, and can then be routed
     /// without building a list of ranges.
@@ -242,6 +251,7 @@ impl Request {
         let bytes = match self {
             Request::Put(put) => cost::put_version_bytes(put),
             Request::Txn(txn) => cost::txn_version_bytes(txn),
+            Request::Import(import) => return import.version_bytes(),
             _ => self.cost_bytes().unwrap_or(0),
         };
         bytes as usize

@@ -91,6 +91,10 @@ impl Chunks {
         }
     }
 
+    pub fn chunks(&self) -> &[Chunk] {
+        &self.chunks
+    }
+
     pub fn writes(&self) -> impl Iterator<Item = super::WriteRef<'_>> {
         self.chunks.iter().flat_map(Chunk::writes)
     }

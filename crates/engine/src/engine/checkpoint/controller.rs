@@ -187,6 +187,7 @@ fn memory_state(policy: &Policy) -> MemoryState {
     MemoryState {
         stored_bytes,
         unused_bytes: unused_bytes.saturating_sub(borrowed_bytes),
+        headroom_bytes: policy.headroom_bytes(),
         forwarded_bytes_max: policy.memory.forwarded_bytes_max,
         is_full: policy.full_memory().is_some(),
         is_short: policy.memory.is_short,

@@ -44,9 +44,9 @@ impl GrowthMeter {
         self.log_bytes += bytes;
     }
 
-    /// Called when entries of this size have become durable.
+    /// Called when entries of this size have become durable, or a follower has applied them.
     #[inline]
-    pub fn persisted(&mut self, core: &mut Core, entry_bytes: usize, fx: &mut Effects) {
+    pub fn add_entries(&mut self, core: &mut Core, entry_bytes: usize, fx: &mut Effects) {
         self.unmeasured_bytes += entry_bytes;
         if self.unmeasured_bytes >= MEASURE_BYTES {
             self.unmeasured_bytes = 0;

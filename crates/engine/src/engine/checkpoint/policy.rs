@@ -57,6 +57,8 @@ pub struct Policy {
     pub full_elsewhere_bytes: u64,
     /// See [`DiskSpace::MayBeFull`](crate::DiskSpace::MayBeFull).
     pub disk_may_be_full: bool,
+    /// Whether this follower has stalled, because the leader's next entries do not fit in memory.
+    pub lacks_headroom: bool,
     /// Whether the checkpoint in progress has failed at least once.
     has_failed: bool,
     latest: CheckpointSizes,
@@ -104,6 +106,7 @@ impl Policy {
             other_stored_bytes: 0,
             full_elsewhere_bytes: u64::MAX,
             disk_may_be_full: false,
+            lacks_headroom: false,
             has_failed: false,
             latest: CheckpointSizes::default(),
             compacted: Revision::default(),
@@ -117,6 +120,9 @@ impl Policy {
     pub fn due(&self, observed: &Observation) -> Option<Reason> {
         if let Some(reason) = self.due_for_growth() {
             return Some(reason);
+        }
+        if self.lacks_headroom && self.grown.memory_bytes > 0 {
+            return Some(Reason::Versions);
         }
         // Only a checkpoint shows whether the new versions have outgrown another member.
         let room_elsewhere_bytes = self.full_elsewhere_bytes.saturating_sub(self.stored_bytes());
@@ -222,6 +228,9 @@ impl Policy {
 
     /// The reason why this member has no memory for further writes, or `None` if it has.
     pub fn full_memory(&self) -> Option<&'static str> {
+        if self.lacks_headroom {
+            return Some("the leader's next revision does not fit");
+        }
         if self.stored_bytes() >= self.memory.stored_bytes_max {
             return Some("the stored data has reached its limit");
         }
@@ -244,6 +253,12 @@ impl Policy {
     pub fn is_exhausted(&self) -> bool {
         let stored_bytes = self.latest.index_bytes + self.other_stored_bytes;
         self.memory.is_exhausted(stored_bytes, self.pending_memory_bytes())
+    }
+
+    /// See [`Memory::headroom_bytes`].
+    pub fn headroom_bytes(&self) -> u64 {
+        let stored_bytes = self.latest.index_bytes + self.other_stored_bytes;
+        self.memory.headroom_bytes(stored_bytes, self.pending_memory_bytes())
     }
 
     pub fn add_growth(&mut self, growth: Growth) {

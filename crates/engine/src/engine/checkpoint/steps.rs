@@ -80,6 +80,7 @@ pub fn evict_entries(core: &mut Core) {
             state.cuts.advance(state.group.lane(), &core.control.epoch, at);
         }
         let mut upto = state.cuts.current().index;
+        state.unapplied.release(upto, &core.order.usage().memory);
         if !core.members.is_alone {
             let unneeded = state.replicated_index.max(state.released_index);
             // A downgraded peer cannot read entries in the newer formats, so evict those entries

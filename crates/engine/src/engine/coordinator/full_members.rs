@@ -14,7 +14,12 @@
 //!
 //! A member whose budget does not hold the stored data is *left behind*, unless a quorum needs it:
 //! the leader sends it no entries, so that it stays within its memory, and retains none for it. Once
-//! the data is small enough again, it copies a checkpoint. A member whose disk stays full keeps logging into its reserved space instead.
+//! the data is small enough again, it copies a checkpoint. A member whose disk stays full keeps
+//! logging into its reserved space instead.
+//!
+//! The smallest voter limits the size of a revision. Until a quorum has reported, the leader assumes
+//! the smallest supported budget. From then on, it ignores a voter that has not: that voter is not
+//! needed, and [takes only what fits](crate::engine::epoch::admission).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +29,8 @@ use super::{Coordinator, Leadership};
 use crate::engine::message::checkpoint::Growth;
 use crate::engine::turn::{DiskSpace, Effects, LogEvent};
 use crate::engine::{core::Core, peer_message::PeerMessage};
-use crate::memory::Memory;
+use crate::memory::{ASSUMED_STORED_BYTES, Memory};
+use crate::order::Budgets;
 
 /// Interval at which a member resends its report, because messages can be lost.
 const REPORT_INTERVAL_MS: u64 = 1_000;
@@ -55,7 +61,15 @@ pub struct SpaceReport {
 
 impl Default for SpaceReport {
     fn default() -> SpaceReport {
-        SpaceReport { is_disk_full: false, is_memory_full: false, stored_bytes_max: u64::MAX }
+        let stored_bytes_max = ASSUMED_STORED_BYTES;
+        SpaceReport { is_disk_full: false, is_memory_full: false, stored_bytes_max }
+    }
+}
+
+impl SpaceReport {
+    fn message(self) -> PeerMessage {
+        let SpaceReport { is_disk_full, is_memory_full, stored_bytes_max: index_bytes_max } = self;
+        PeerMessage::Space { is_disk_full, is_memory_full, index_bytes_max }
     }
 }
 
@@ -65,6 +79,10 @@ pub struct OwnSpace {
     pub space: SpaceReport,
     /// The last report, and the leader that it was sent to.
     reported: Option<(SpaceReport, u64)>,
+    /// The latest epoch whose leader has been sent a report.
+    reported_epoch: u64,
+    /// The budget of a leader that has less memory than this member, and when it last said so.
+    smaller_leader: Option<(u64, u64)>,
     /// When the report is sent again even if it has not changed.
     report_at_ms: u64,
     /// When this member may next try to transfer the leadership because it is unfit.
@@ -114,11 +132,11 @@ impl SpaceReports {
     }
 
     fn is_too_small(&self, member: u64) -> bool {
-        self.stored_bytes >= self.stored_bytes_max(member)
+        self.stored_bytes_max(member).is_some_and(|bytes_max| self.stored_bytes >= bytes_max)
     }
 
-    fn stored_bytes_max(&self, member: u64) -> u64 {
-        self.reported.get(&member).map_or(u64::MAX, |(report, _)| report.stored_bytes_max)
+    fn stored_bytes_max(&self, member: u64) -> Option<u64> {
+        self.reported.get(&member).map(|(report, _)| report.stored_bytes_max)
     }
 
     fn space(&self, member: u64, now_ms: u64, silent_ms: u64) -> Space {
@@ -155,8 +173,7 @@ impl OwnSpace {
             self.auth = (control.auth.revision(), control.auth.bytes() as u64);
         }
         let cores = u64::from(core.core_count);
-        let lease_bytes =
-            control.leases.len() as u64 * (LEASE_BYTES + cores * LEASE_BYTES_PER_CORE);
+        let lease_bytes = control.leases.len() as u64 * lease_bytes(core);
         let owners_bytes = cores * control.leases.owners_bytes() as u64;
         let limits_bytes = control.limits.memory_bytes(usize::from(core.lane_count)) as u64;
         let leased_bytes = core.order.usage().memory.leased_bytes();
@@ -177,11 +194,13 @@ impl OwnSpace {
         }
         self.reported = Some((self.space, leader));
         self.report_at_ms = core.now_ms() + REPORT_INTERVAL_MS;
-        let SpaceReport { is_disk_full, is_memory_full, stored_bytes_max: index_bytes_max } =
-            self.space;
-        let message = PeerMessage::Space { is_disk_full, is_memory_full, index_bytes_max };
-        fx.peers.push((leader, message));
+        fx.peers.push((leader, self.space.message()));
     }
+}
+
+/// The memory of one lease without its keys.
+pub fn lease_bytes(core: &Core) -> u64 {
+    LEASE_BYTES + u64::from(core.core_count) * LEASE_BYTES_PER_CORE
 }
 
 impl Coordinator {
@@ -214,6 +233,18 @@ impl Coordinator {
         }
     }
 
+    /// Called for each frontier. Its first one shows that a leader accepts reports, and that leader
+    /// rejects large writes until it has them.
+    pub fn report_to_new_leader(&mut self, core: &mut Core, epoch: u64, fx: &mut Effects) {
+        if epoch > self.own.reported_epoch && !core.is_leading() && !core.is_stopping() {
+            self.own.reported_epoch = epoch;
+            self.own.reported = None;
+            self.own.smaller_leader = None;
+            self.check_own_memory(core, fx);
+            self.own.report(core, fx);
+        }
+    }
+
     pub fn on_space_report(
         &mut self,
         core: &mut Core,
@@ -221,11 +252,23 @@ impl Coordinator {
         report: SpaceReport,
         fx: &mut Effects,
     ) {
-        if !core.is_leading() || !core.members.others().any(|other| other == member) {
+        if !core.is_leading() {
+            if core.lanes[0].group.leader() == Some(member) {
+                self.own.smaller_leader = Some((report.stored_bytes_max, core.now_ms()));
+                self.publish_budgets(core, false);
+            }
+            return;
+        }
+        if !core.members.others().any(|other| other == member) {
             return;
         }
         let before = self.leading.spaces.reported.insert(member, (report, core.now_ms()));
+        let is_first = before.is_none();
         let (before, _) = before.unwrap_or_default();
+        // A request must arrive before it can be charged, so the follower has to know what fits here.
+        if report.stored_bytes_max > self.own.space.stored_bytes_max {
+            fx.peers.push((member, self.own.space.message()));
+        }
         if report.is_disk_full != before.is_disk_full {
             let is_full = report.is_disk_full;
             fx.log_events.push(LogEvent::Disk { member: core.named(member), is_full });
@@ -234,7 +277,7 @@ impl Coordinator {
             let is_full = report.is_memory_full;
             fx.log_events.push(LogEvent::Memory { member: core.named(member), is_full });
         }
-        if report != before {
+        if is_first || report != before {
             self.check_space(core, fx);
         }
     }
@@ -275,23 +318,58 @@ impl Coordinator {
         }
     }
 
-    /// Tells the cores which members get no entries, and the smallest budget of the voters that do. A
-    /// silent voter counts, because it will apply the same records when it returns. A follower has no
-    /// reports.
+    /// Tells the cores the members' budgets. A silent voter counts, because it will apply the same
+    /// records when it returns.
+    pub fn publish_budgets(&self, core: &Core, is_leading: bool) {
+        let memory = &core.order.usage().memory;
+        let policy = self.checkpoint.policy();
+        let spaces = &self.leading.spaces;
+        let own_bytes = policy.memory.stored_bytes_max;
+        let mut smallest_bytes = own_bytes;
+        let mut known = 1;
+        for voter in core.members.others().filter(|it| core.members.is_voter(*it)) {
+            if let Some(bytes) = spaces.stored_bytes_max(voter)
+                && !memory.leaves_behind(voter)
+            {
+                smallest_bytes = smallest_bytes.min(bytes);
+                known += 1;
+            }
+        }
+        let is_assumed = is_leading && known < core.members.quorum();
+        if is_assumed {
+            smallest_bytes = smallest_bytes.min(ASSUMED_STORED_BYTES);
+        }
+        // A smaller member builds its checkpoints earlier. Its own new versions stay below a quarter of
+        // its budget, so it has stored the rest.
+        let mut lead_bytes = 0;
+        if smallest_bytes < own_bytes {
+            lead_bytes = policy.pending_memory_bytes().saturating_sub(smallest_bytes / 4);
+        }
+        if let Some((bytes, at_ms)) = self.own.smaller_leader
+            && !is_leading
+            && core.now_ms() < at_ms + SILENT_MS
+        {
+            smallest_bytes = smallest_bytes.min(bytes);
+        }
+        let reported = spaces.reported.iter().map(|(id, (it, _))| (*id, it.stored_bytes_max));
+        let reported = reported.collect();
+        memory.set_budgets(Budgets { own_bytes, smallest_bytes, is_assumed, lead_bytes, reported });
+    }
+
+    /// Tells the cores which members get no entries, and the budgets of those that do. A follower has
+    /// no reports.
     fn update_recipients(&mut self, core: &Core, fx: &mut Effects) {
         let spaces = &self.leading.spaces;
         let left_behind = spaces.left_behind(core);
-        let voters = core.members.voters.voters.iter().filter(|it| !left_behind.contains(it));
-        let budgets = voters.map(|voter| spaces.stored_bytes_max(*voter));
         let memory = &core.order.usage().memory;
-        memory.set_smallest_bytes_max(budgets.fold(self.own.space.stored_bytes_max, u64::min));
         let before = memory.leave_behind(left_behind.clone());
         for member in left_behind.difference(&before) {
             fx.log_events.push(LogEvent::LeftBehind { member: core.named(*member) });
         }
         let full = core.members.others().filter(|member| spaces.is_full(*member));
-        let full_bytes = full.map(|member| spaces.stored_bytes_max(member)).min();
+        let full_bytes = full.filter_map(|member| spaces.stored_bytes_max(member)).min();
         self.checkpoint.set_full_elsewhere_bytes(full_bytes.unwrap_or(u64::MAX));
+        self.publish_budgets(core, core.is_leading());
     }
 
     fn update_alarms(&mut self, core: &mut Core) {

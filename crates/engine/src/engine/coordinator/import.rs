@@ -4,16 +4,22 @@
 //! [`ControlState::rejection`] rejects every other request that would take a revision. The last
 //! import promotes the standby.
 //!
+//! An import takes memory by the rules for a client's write. It is paced while a checkpoint is behind,
+//! and rejected if it could never fit, or if it adds data while no quorum has room.
+//!
 //! [`ControlState::rejection`]: crate::control_state::ControlState::rejection
 
-use cored_store::redo::Control;
+use cored_store::redo::{CHUNK_BYTES, ChangeRef, Chunks, Control, FULL_MEMBER};
 use cored_store::txn::TxnError;
 use cored_store::types::LaneId;
 
 use super::Coordinator;
+use super::full_members::lease_bytes;
 use crate::engine::operations::claims::Claims;
-use crate::engine::reads::all_shards::OperationProgress;
+use crate::engine::reads::all_shards::{OperationProgress, ShardsOperation};
+use crate::engine::requests::backpressure;
 use crate::engine::{core::Core, message::Origin, turn::Effects};
+use crate::memory::{self, ORDINARY_WRITE_BYTES};
 use crate::request::{Error, Import, ReplyBody};
 use crate::route::ClaimId;
 
@@ -21,6 +27,9 @@ use crate::route::ClaimId;
 /// it no longer exists at the source. The delay lets the cluster serve the source's last revision
 /// before the deletion of the lease's keys creates a new revision.
 const ENDED_LEASE_MS: u64 = 1000;
+
+/// Replacing the users, and then building a checkpoint, holds up to this many copies of them.
+const COPIES_OF_USERS: u64 = 8;
 
 /// The import being applied, if any. Only one runs at a time.
 #[derive(Default)]
@@ -117,6 +126,14 @@ impl Coordinator {
         progress
     }
 
+    /// Starts the import that [waits for memory](awaits_memory), if there is room now.
+    pub fn resume_import(&mut self, core: &mut Core, fx: &mut Effects) {
+        let is_import = |it: &ShardsOperation| matches!(it, ShardsOperation::Import { .. });
+        if self.operations.waiting.iter().any(is_import) {
+            self.begin_waiting_operations(core, fx);
+        }
+    }
+
     /// Checks that `import` continues this cluster's history, and can be logged now.
     fn check_import(&self, core: &mut Core, import: &Import) -> Result<(), Error> {
         // Since the caller's epoch, another leader may have let the source accept writes again.
@@ -141,6 +158,45 @@ impl Coordinator {
         {
             return Err(Error::TooManyRequests);
         }
-        Ok(())
+        check_memory(core, import)
     }
+}
+
+/// Whether `operation` is a large import that must wait, as a range deletion does, until a checkpoint
+/// has freed the new versions. At shutdown, no further checkpoint may come.
+pub fn awaits_memory(core: &Core, operation: &ShardsOperation) -> bool {
+    let ShardsOperation::Import { import, .. } = operation else { return false };
+    import.version_bytes() as u64 > ORDINARY_WRITE_BYTES
+        && core.order.usage().memory.holds_deletions()
+        && !core.is_stopping()
+}
+
+/// Fails with `RecordTooLarge` if the revisions do not fit in the smallest voter, and with `NoSpace` if
+/// the cluster has no room for the data.
+fn check_memory(core: &Core, import: &Import) -> Result<(), Error> {
+    let usage = &core.order.usage().memory;
+    let is_full = core.control.alarms.logged().any(|(alarm, _)| alarm == FULL_MEMBER);
+    let mut writes = import.revisions.iter().flat_map(Chunks::writes);
+    if is_full && writes.any(|(_, change)| !matches!(change, ChangeRef::Delete)) {
+        return Err(Error::NoSpace);
+    }
+    let mut bytes = 0;
+    let mut write_bytes = 0;
+    for chunk in import.revisions.iter().flat_map(Chunks::chunks) {
+        bytes += memory::revision_bytes(chunk.bytes().len(), chunk.count());
+        // A chunk exceeds its usual size only by its last write.
+        write_bytes = write_bytes.max(chunk.bytes().len().saturating_sub(CHUNK_BYTES) as u64);
+    }
+    if bytes > usage.revision_bytes_max() || write_bytes > usage.write_bytes_max() {
+        return Err(backpressure::too_large(core));
+    }
+    // A full standby still takes leases and users, because a poll passes them on before the compaction
+    // that makes room.
+    let leases = import.leases.iter().filter(|(id, _)| core.control.leases.get(*id).is_none());
+    let users_bytes = import.users.as_ref().map_or(0, |users| users.bytes() as u64);
+    let control_bytes = leases.count() as u64 * lease_bytes(core) + COPIES_OF_USERS * users_bytes;
+    if control_bytes > usage.headroom_bytes() {
+        return Err(Error::NoSpace);
+    }
+    Ok(())
 }

@@ -1,7 +1,8 @@
 //! The coordinator: the state that exists only on lane 0's core, for work that involves all cores
 //! (leases, compactions, checkpoints, range moves, epochs). This file connects those protocols. The
-//! submodules handle corrupt values (`corruption`), full disks and memory (`full_members`), the
-//! cluster's quota (`quota`), and a standby's imports (`import`).
+//! submodules handle corrupt values (`corruption`), full disks and memory (`full_members`), entries
+//! that do not fit (`rejected_entries`), the cluster's quota (`quota`), and a standby's imports
+//! (`import`).
 //!
 //! In this module, an operation is a [`ShardsOperation`]: work over all shards, such as a lease
 //! revocation, an import or `HashKV`. Operations and range moves wait for each other. Likewise, a
@@ -13,6 +14,7 @@ mod corruption;
 mod full_members;
 mod import;
 mod quota;
+mod rejected_entries;
 
 use std::collections::BTreeMap;
 
@@ -53,6 +55,7 @@ pub(super) use full_members::SpaceReport;
 use full_members::{OwnSpace, SpaceReports};
 use import::Imports;
 pub(super) use quota::publish_quota;
+use rejected_entries::Rejections;
 
 /// State that exists only on the leader. It is dropped as a whole when the epoch ends.
 #[derive(Default)]
@@ -95,6 +98,7 @@ pub(super) struct Coordinator {
     pub(super) replacement: LeaderReplacement,
     pub(super) priorities: Priorities,
     pub(super) leader_events: LeaderEvents,
+    rejections: Option<Rejections>,
     /// The large revision that operations or a checkpoint are waiting for.
     awaited_large: Option<Revision>,
     /// When this member next reports its own quota to the leader.
@@ -128,6 +132,7 @@ impl Coordinator {
             replacement: LeaderReplacement::new(core),
             priorities: Priorities::new(priority),
             leader_events: LeaderEvents::default(),
+            rejections: None,
             awaited_large: None,
             quota_report_at_ms: 0,
         }
@@ -139,6 +144,7 @@ impl Coordinator {
         self.leading.proposed.begin(core);
         self.leading.transfer.begin(core);
         self.leading.spaces.begin(core.now_ms());
+        self.publish_budgets(core, true);
         self.compaction.begin(core.control.compacted);
         self.leases.begin(core);
     }
@@ -302,9 +308,9 @@ impl Coordinator {
 
     /// Starts an operation over all shards. Queues it instead if it must wait for other operations
     /// of its kind, or for a range move. Listing a lease's keys also waits until a large revision
-    /// is applied.
+    /// is applied, and a large import until a checkpoint has freed memory.
     fn begin_operation(&mut self, core: &mut Core, operation: ShardsOperation, fx: &mut Effects) {
-        if self.operations.is_at_capacity(&operation) {
+        if self.operations.is_at_capacity(&operation) || import::awaits_memory(core, &operation) {
             return self.operations.waiting.push_back(operation);
         }
         // A planned move starts only once no operation is running. New operations therefore queue
@@ -503,6 +509,7 @@ impl Coordinator {
 
     /// Runs the coordinator's periodic work.
     pub(super) fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.resume_import(core, fx);
         if core.is_stopping() {
             return self.checkpoint.stop_tick(core);
         }
@@ -515,6 +522,7 @@ impl Coordinator {
         core.lanes[0].group.set_campaigns_late(should_follow);
         self.priorities.tick(core, fx);
         self.check_corruption(core, fx);
+        self.check_rejected_entries(core, fx);
         self.check_space(core, fx);
         self.check_quota(core, fx);
         if !core.is_leading() {

@@ -8,6 +8,7 @@ use cored_store::types::{CoreId, KeyRange, LaneId, Position};
 
 use super::lane_election::LaneElection;
 use super::proposals::Proposals;
+use super::unapplied::{EntryCharge, UnappliedEntries};
 use crate::engine::message::operations::Want;
 use crate::engine::message::{Message, Origin};
 use crate::lane::{Cut, Cuts, ELECTION_TICKS, Group, Voters};
@@ -37,6 +38,7 @@ pub(in crate::engine) struct LaneState {
     pub cuts: Cuts,
     /// The records that this member has appended as leader, and that are still in flight.
     pub proposals: Proposals,
+    pub unapplied: UnappliedEntries,
     pub latches: Latches<LatchWaiter>,
     /// The range that the range map has given to this shard, until its keys have arrived.
     pub arriving: Option<KeyRange>,
@@ -66,11 +68,16 @@ pub(in crate::engine) struct LaneState {
 
 impl LaneState {
     pub fn new(shard: Shard, group: Group, cut: Cut, limits: &Limits) -> LaneState {
+        let mut unapplied = UnappliedEntries::default();
+        for entry in group.above(cut.index, usize::MAX).unwrap_or_default() {
+            unapplied.push(EntryCharge::of(entry.index, &entry.data));
+        }
         LaneState {
             shard,
             group,
             cuts: Cuts::new(cut),
             proposals: Proposals::new(*limits),
+            unapplied,
             latches: Latches::default(),
             arriving: None,
             awaiting_keys: Vec::new(),

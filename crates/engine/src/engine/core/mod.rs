@@ -6,6 +6,7 @@
 //! lanes           the core's lanes, and which of them are active
 //! lane            one lane and its shard
 //! proposals       a lane's records in flight
+//! unapplied       the memory of a lane's entries that wait to be applied
 //! lane_election   how lane 0's leader wins another lane
 //! cursor          the core's position, and its place in the feed of control records
 //! membership      voters and learners
@@ -35,6 +36,7 @@ pub mod proposals;
 pub mod replies;
 mod role;
 mod turn_state;
+pub mod unapplied;
 pub mod value_reads;
 pub mod wait_queue;
 pub mod waits;

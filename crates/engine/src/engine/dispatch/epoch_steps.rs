@@ -41,7 +41,9 @@ impl Engine {
             epoch_start.proceed(&mut self.core, follower.merge(), members, fx);
             self.run_local(fx);
         }
-        self.applier.apply(&mut self.core, fx);
+        let applied_bytes = self.applier.apply(&mut self.core, fx);
+        // The entries' charge is released now, so their versions must count without waiting for a tick.
+        self.growth.add_entries(&mut self.core, applied_bytes, fx);
         self.watches.send_events(&mut self.core, fx);
     }
 

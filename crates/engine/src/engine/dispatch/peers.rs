@@ -4,6 +4,7 @@ use cored_store::types::{CoreId, LaneId};
 
 use crate::engine::coordinator::SpaceReport;
 use crate::engine::core::{Core, LaneState, lane_election};
+use crate::engine::epoch::admission::Offer;
 use crate::engine::message::Message;
 use crate::engine::requests::backpressure;
 use crate::engine::{
@@ -47,6 +48,17 @@ impl Engine {
         if to != core.id {
             return core.post(to, Message::Peer { from, message: Box::new(message) }, fx);
         }
+        let Some(offer) = Offer::of(core, from, &message) else {
+            return self.handle_peer_message(from, message, fx);
+        };
+        if offer.admit(core, &message) {
+            self.handle_peer_message(from, message, fx);
+            offer.settle(&mut self.core);
+        }
+    }
+
+    fn handle_peer_message(&mut self, from: u64, message: PeerMessage, fx: &mut Effects) {
+        let core = &mut self.core;
         match message {
             PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
             PeerMessage::Members(theirs) => members::receive_members(core, from, &theirs, fx),
@@ -92,6 +104,7 @@ impl Engine {
             }
             PeerMessage::Frontier(frontier) => {
                 self.coordinate(|coordinator, core| {
+                    coordinator.report_to_new_leader(core, frontier.epoch, fx);
                     coordinator.follower.receive_frontier(core, from, frontier, fx)
                 });
             }

@@ -37,6 +37,9 @@ impl Engine {
             // These requests need no leader, and work even before this core serves clients.
             return self.dispatch(id, request, fx);
         }
+        if let Err(error) = backpressure::check_size(core, &request) {
+            return core.replies.deliver(id, Err(error), fx);
+        }
         if !core.is_leading() || core.replies.holds_back(id) {
             // Writes to a standby come only from the task that replicates the source cluster. Fail
             // them instead of forwarding, so that the task stops when leadership is lost.

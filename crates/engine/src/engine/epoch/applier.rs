@@ -36,8 +36,9 @@ impl Applier {
         self.batches.push_back((records, upto));
     }
 
-    /// Applies the next batches, about `Limits::apply_bytes` of them, and advances W.
-    pub fn apply(&mut self, core: &mut Core, fx: &mut Effects) {
+    /// Applies the next batches, about `Limits::apply_bytes` of them, and advances W. Returns how
+    /// many bytes that were.
+    pub fn apply(&mut self, core: &mut Core, fx: &mut Effects) -> usize {
         // Publish the position that the last turn applied, now that its watch events have been sent
         // to the other cores.
         self.publish(core, fx);
@@ -68,6 +69,7 @@ impl Applier {
             self.publish(core, fx);
         }
         core.want_turn_if(self.applied.is_some() || !self.batches.is_empty());
+        spent_bytes
     }
 
     fn publish(&mut self, core: &Core, fx: &mut Effects) {

@@ -100,6 +100,12 @@ impl Follower {
         self.upto
     }
 
+    /// The epoch and the watermark in the last frontier, if the leader `member` has sent it.
+    pub fn frontier_of(&self, member: u64) -> Option<(u64, Position)> {
+        let (from, frontier) = self.latest.as_ref()?;
+        (*from == member).then_some((frontier.epoch, frontier.at))
+    }
+
     pub fn receive(
         &mut self,
         core: &mut Core,

@@ -24,6 +24,7 @@
 //! frontier     core 0     tells the followers how far they may apply (R8)
 //! follower     core 0     merges the lanes' committed records (R8)
 //! applier      each core  applies the merged records for its shards
+//! admission    each core  takes only the entries that fit in memory
 //! ```
 //!
 //! Each core's steps are in `dispatch::epoch_steps`, and its elections in `core::lane_election`.
@@ -31,6 +32,7 @@
 //! See also [`confirmation`](super::confirmation), which checks leadership before a reply, and
 //! [`transfer`](super::transfer), which hands it to another member.
 
+pub mod admission;
 pub mod applier;
 pub mod change;
 pub mod follower;

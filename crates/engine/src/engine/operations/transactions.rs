@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use cored_store::probe::probe;
 use cored_store::txn::reads::TxnReads;
-use cored_store::txn::{self, Footprint, TxnError};
+use cored_store::txn::{self, Footprint};
 use cored_store::types::LaneId;
 use cored_store::work::Meter;
 
@@ -20,6 +20,7 @@ use super::claims::{ClaimStep, Claims};
 use crate::engine::core::{Core, waits};
 use crate::engine::message::Origin;
 use crate::engine::message::operations::{ClaimResult, Message, Want};
+use crate::engine::requests::backpressure;
 use crate::engine::requests::writes::{as_txn, delete_reply};
 use crate::engine::turn::{Effects, WaitCause};
 use crate::request::{Error, Reply, ReplyBody, Request};
@@ -95,12 +96,13 @@ impl CrossShardTransactions {
         let before_bytes = std::mem::replace(&mut running.deletion_bytes, bytes);
         let memory = &core.order.usage().memory;
         memory.change_deleting_bytes(before_bytes, bytes);
-        let bytes_max = memory.deletion_bytes_max();
+        let bytes_max = memory.revision_bytes_max();
         if bytes == before_bytes || memory.deleting_bytes() <= bytes_max {
             return true;
         }
         if bytes > bytes_max {
-            self.reject(core, op, TxnError::RecordTooLarge.into(), fx);
+            let error = backpressure::too_large(core);
+            self.reject(core, op, error, fx);
         } else {
             let (origin, request) = self.end(core, op, fx);
             waits::begin(origin, WaitCause::Memory, fx);
@@ -324,7 +326,7 @@ impl CrossShardTransactions {
 /// are within theirs. At shutdown, no further checkpoint may come.
 fn can_delete(core: &Core) -> bool {
     let memory = &core.order.usage().memory;
-    let has_room = memory.deleting_bytes() <= memory.deletion_bytes_max() / 2;
+    let has_room = memory.deleting_bytes() <= memory.revision_bytes_max() / 2;
     has_room && (!memory.holds_deletions() || core.is_stopping())
 }
 

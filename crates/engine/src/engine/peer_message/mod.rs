@@ -9,7 +9,7 @@ use cored_store::auth::IssuedToken;
 use cored_store::mvcc;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
-use raft::eraftpb::MessageType;
+use raft::eraftpb::{Entry, MessageType};
 
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
@@ -73,7 +73,8 @@ pub enum PeerMessage {
         /// gives the position that the receiver must reach before it uses the reply (R4).
         others: u64,
     },
-    /// Whether the sender has run out of disk space or memory. Sent to the leader periodically.
+    /// Whether the sender has run out of disk space or memory. Sent to the leader periodically. The
+    /// leader responds with its own if it has less memory than the sender.
     Space {
         is_disk_full: bool,
         is_memory_full: bool,
@@ -138,15 +139,20 @@ impl PeerMessage {
     }
 
     fn sum_of_entries(&self, size: impl Fn(&[u8]) -> usize) -> usize {
-        match self {
-            PeerMessage::Raft(_, message) => {
-                message.entries.iter().map(|entry| size(&entry.data)).sum()
-            }
-            PeerMessage::SendEntries { entries, .. } => {
-                entries.iter().map(|entry| size(&entry.data)).sum()
-            }
-            _ => 0,
-        }
+        self.entries().map(|(_, data)| size(data)).sum()
+    }
+
+    /// The index and term of each entry in this message, with its data.
+    pub(super) fn entries(&self) -> impl DoubleEndedIterator<Item = (Cut, &[u8])> {
+        let (appended, fetched): (&[Entry], &[CommittedEntry]) = match self {
+            PeerMessage::Raft(_, message) => (&message.entries, &[]),
+            PeerMessage::SendEntries { entries, .. } => (&[], entries),
+            _ => (&[], &[]),
+        };
+        let appended =
+            appended.iter().map(|it| (Cut { index: it.index, term: it.term }, &*it.data));
+        let fetched = fetched.iter().map(|it| (Cut { index: it.index, term: it.term }, &*it.data));
+        appended.chain(fetched)
     }
 }
 

@@ -7,11 +7,13 @@
 use std::collections::VecDeque;
 
 use cored_store::probe::probe;
+use cored_store::txn::TxnError;
 
 use crate::engine::core::replies::{Intake, LARGE_CLASS, size_class};
 use crate::engine::{core::Core, peer_message::PeerMessage, turn::WaitCause};
+use crate::memory::ORDINARY_WRITE_BYTES;
 use crate::order::WriteBudget;
-use crate::request::{Request, RequestId};
+use crate::request::{Error, Request, RequestId};
 
 /// Maximum number of throttled requests started per turn.
 pub const STARTED_MAX: usize = 64;
@@ -102,6 +104,28 @@ impl Backpressure {
         self.due_ms = if is_empty { u64::MAX } else { WriteBudget::next_grant_ms(core.now_ms()) };
         next.map(|write| (write.id, write.request))
     }
+}
+
+/// Fails if `request` is a write that does not fit in the memory of a member that must take it.
+#[inline]
+pub fn check_size(core: &Core, request: &Request) -> Result<(), Error> {
+    if !matches!(request, Request::Put(_) | Request::Txn(_)) {
+        return Ok(());
+    }
+    let bytes = request.version_bytes() as u64;
+    if bytes > ORDINARY_WRITE_BYTES && bytes > core.order.usage().memory.write_bytes_max() {
+        return Err(too_large(core));
+    }
+    Ok(())
+}
+
+/// The error for a write that does not fit in the smallest budget. If that budget is only assumed, a
+/// retry can succeed as soon as the voters have reported theirs.
+pub fn too_large(core: &Core) -> Error {
+    if core.order.usage().memory.is_budget_assumed() {
+        return Error::TooManyRequests;
+    }
+    TxnError::RecordTooLarge.into()
 }
 
 /// Whether this member must drop the entries in `message`, because it is a follower and they exceed

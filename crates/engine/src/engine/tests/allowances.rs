@@ -90,6 +90,7 @@ fn memory(unused_bytes: u64, is_short: bool) -> MemoryUse {
     memory.publish(MemoryState {
         stored_bytes: 0,
         unused_bytes,
+        headroom_bytes: u64::MAX,
         forwarded_bytes_max: 4 << 20,
         is_full: false,
         is_short,

@@ -129,3 +129,70 @@ fn a_transaction_from_before_the_last_import_does_not_use_stale_reads() {
     assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::NoLeader));
     assert_eq!(node.all(0), "a=1@2");
 }
+
+/// An import of one revision, which puts `count` values of `bytes`.
+fn import_of_puts(node: &Node, count: usize, bytes: usize) -> Request {
+    let puts: Vec<String> = (0..count).map(|n| format!("{n}={}", "v".repeat(bytes))).collect();
+    let puts: Vec<&str> = puts.iter().map(String::as_str).collect();
+    import(node, node.order.watermark().0 + 1, &[&puts], false)
+}
+
+fn standby_with(memory: Memory) -> Node {
+    let mut node = as_standby(two());
+    node.turn(0, vec![Input::Memory(memory)]);
+    node.settle();
+    node
+}
+
+#[test]
+fn an_import_that_could_never_fit_is_rejected() {
+    let too_large = Some(TxnError::RecordTooLarge.into());
+    let mut node = standby_with(Memory { stored_bytes_max: 100_000, ..Memory::ample(u64::MAX) });
+    assert_eq!(node.call(0, import_of_puts(&node, 40, 1000)).err(), too_large);
+    assert!(node.call(0, import_of_puts(&node, 30, 1000)).is_ok());
+    let mut node = standby_with(Memory { stored_bytes_max: 16 << 20, ..Memory::ample(u64::MAX) });
+    assert_eq!(node.call(0, import_of_puts(&node, 1, 4 << 20)).err(), too_large, "one value");
+}
+
+#[test]
+fn a_full_standby_imports_only_deletions() {
+    let memory = Memory { stored_bytes_max: 10_000, ..Memory::ample(u64::MAX) };
+    let mut node = standby_with(Memory::ample(u64::MAX));
+    node.call(0, import_of_puts(&node, 100, 100)).expect("imported");
+    node.send(0, Request::Checkpoint);
+    node.settle();
+    node.finish_build();
+    node.turn(0, vec![Input::Memory(memory)]);
+    node.settle();
+    assert_eq!(node.call(0, import(&node, 3, &[&["0", "a=1"]], false)).err(), Some(Error::NoSpace));
+    assert!(node.call(0, import(&node, 3, &[&["0"]], false)).is_ok());
+}
+
+#[test]
+fn imports_wait_for_the_checkpoint_that_frees_memory() {
+    // The first import leaves no room for any versions, or only none for a large revision.
+    for (first_count, count, bytes) in [(100, 1, 1), (10, 3, 1 << 20)] {
+        let mut node = standby_with(Memory { stored_bytes_max: 16 << 20, ..Memory::ample(10_000) });
+        node.call(0, import_of_puts(&node, first_count, 50_000)).expect("imported");
+        node.tick(1000);
+        let waits = node.send(0, import_of_puts(&node, count, bytes));
+        (0..10).for_each(|_| node.tick(100));
+        assert!(!node.replies.contains_key(&waits), "{first_count}");
+        node.finish_build();
+        (0..10).for_each(|_| node.tick(100));
+        assert!(node.replies.remove(&waits).expect("a reply").is_ok());
+    }
+}
+
+#[test]
+fn a_standby_imports_no_more_leases_than_it_can_start_with() {
+    let usable_bytes = crate::memory::memory_to_start(10_000, 0);
+    let mut node = standby_with(Memory { usable_bytes, ..Memory::ample(u64::MAX) });
+    let mut grant = |count| {
+        let leases = (1..=count).map(|id| (LeaseId(id), 60)).collect();
+        let epoch = node.order.epoch();
+        let import = Import { epoch, first: Revision(2), leases, ..Import::default() };
+        node.call(0, Request::Import(Box::new(import))).err()
+    };
+    assert_eq!([grant(100), grant(10)], [Some(Error::NoSpace), None]);
+}

@@ -9,6 +9,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
 use prost::Message as _;
 
+mod admission;
 mod alarms;
 mod allowances;
 mod auth;
@@ -82,6 +83,8 @@ struct Node {
     speedups: usize,
     /// How often the engine asked to raise `CORRUPT`, and the members whose checkpoints it
     repairs: Vec<u64>,
+    /// The checkpoints that it asked to copy.
+    copies: Vec<NeedsCheckpoint>,
     /// Whether the member has learned that it was removed.
     is_removed: bool,
     contradiction: Option<Contradiction>,
@@ -170,6 +173,7 @@ impl Node {
             builds: 0,
             speedups: 0,
             repairs: Vec::new(),
+            copies: Vec::new(),
             is_removed: false,
             contradiction: None,
             sent: Vec::new(),
@@ -242,6 +246,7 @@ impl Node {
                 }
                 Effect::Background(BackgroundWork::Hurry(1..)) => self.speedups += 1,
                 Effect::Background(BackgroundWork::Repair(peer)) => self.repairs.push(peer),
+                Effect::Background(BackgroundWork::CatchUp(copy)) => self.copies.push(copy),
                 _ => {}
             }
         }

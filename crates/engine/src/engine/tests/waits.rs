@@ -18,6 +18,7 @@ impl Node {
         self.order.usage().memory.publish(MemoryState {
             stored_bytes: 0,
             unused_bytes: 1 << 30,
+            headroom_bytes: u64::MAX,
             forwarded_bytes_max: 4 << 20,
             is_full: false,
             is_short,

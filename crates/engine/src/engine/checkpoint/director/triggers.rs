@@ -149,6 +149,16 @@ impl CheckpointDirector {
         self.policy.other_stored_bytes = bytes;
     }
 
+    /// Sets [`Policy::lacks_headroom`].
+    pub fn set_lacks_headroom(&mut self, lacks_headroom: bool) {
+        self.policy.lacks_headroom = lacks_headroom;
+    }
+
+    /// Whether a checkpoint is in progress, or there are new versions that one would free.
+    pub fn can_free_memory(&self) -> bool {
+        !self.stage.is_idle() || self.policy.pending_memory_bytes() > 0
+    }
+
     /// Sets [`Policy::full_elsewhere_bytes`].
     pub fn set_full_elsewhere_bytes(&mut self, bytes: u64) {
         self.policy.full_elsewhere_bytes = bytes;
