@@ -20,6 +20,9 @@ pub enum Error {
     /// A revision was skipped, which is a bug in the source.
     #[error("the source sent revision {found}, expected {expected}")]
     Gap { expected: i64, found: i64 },
+    /// The reader's limit on its memory does not hold the revision `next`.
+    #[error("the revision after {} does not fit in memory", next - 1)]
+    TooLarge { next: i64 },
     #[error("the source cancelled the watch: {0}")]
     Ended(String),
 }

@@ -4,10 +4,12 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use cored_client::revisions::{self, Changes, Revisions};
+use cored_client::revisions::{self, Changes, MemoryLimit, Revisions};
 use cored_client::{Call, Client, ClusterIdentity, Down};
+use cored_engine::order::Usage;
 use cored_engine::request::Request;
 use cored_follow::feed::{self, Download};
 use cored_follow::{Clock, EngineReply, Environment, Remote, Sleep, SourceState};
@@ -41,6 +43,7 @@ pub(super) struct Network {
     pub(super) term: watch::Sender<u64>,
     pub(super) state: watch::Sender<SourceState>,
     pub(super) writes: RecentWrites,
+    pub(super) usage: Arc<Usage>,
 }
 
 impl Remote for Network {
@@ -93,7 +96,7 @@ impl Environment for Network {
         let client = Rc::new(self.source.client.session().await?);
         let directory = self.source.directory.clone();
         let source = SourceClient { began: self.source.began, client, directory };
-        Ok(Session { source, revisions: None })
+        Ok(Session { source, revisions: None, usage: Arc::clone(&self.usage) })
     }
 
     fn publish(&self, state: &SourceState) {
@@ -111,6 +114,7 @@ impl Environment for Network {
 pub(super) struct Session {
     source: SourceClient,
     revisions: Option<Revisions>,
+    usage: Arc<Usage>,
 }
 
 impl Remote for Session {
@@ -151,7 +155,12 @@ impl feed::Session for Session {
     }
 
     async fn next(&mut self) -> Result<Changes, revisions::Error> {
-        self.revisions.as_mut().expect("a feed starts with the watch").next().await
+        let revisions = self.revisions.as_mut().expect("a feed starts with the watch");
+        revisions.set_limit(MemoryLimit {
+            revision_bytes: self.usage.memory.own_revision_bytes_max() as usize,
+            event_bytes: self.usage.memory.own_write_bytes_max() as usize,
+        });
+        revisions.next().await
     }
 
     async fn compacted(&self) -> Result<i64, cored_follow::Error> {

@@ -177,6 +177,7 @@ pub(crate) fn start(
                 term: elected,
                 state: published,
                 writes: writes.clone(),
+                usage: Arc::clone(&options.usage),
             };
             let connections = Connections::new(settings, pin, avoided, responses_bytes);
             // It outlives the replicator, because the calls in progress must still get their responses.

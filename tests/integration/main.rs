@@ -59,6 +59,7 @@ mod round_trips;
 mod same_as_etcd;
 mod shards;
 mod small_memory;
+mod small_replicas;
 mod staging;
 mod standby_faults;
 mod standby_history;

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use cored_client::revisions::{Changes, Error, Revisions, compacted, latest_revision};
+use cored_client::revisions::{Changes, Error, MemoryLimit, Revisions, compacted, latest_revision};
 use cored_client::{Client, Error as CallError, Settings};
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
@@ -94,6 +94,39 @@ fn revisions_arrive_complete_and_in_order() {
         assert_eq!(put(&client_of(&server), "a", "2").await, 14);
         revisions.next().await.expect_err("the next server may have another history");
         assert_eq!(changes(&mut after(&client, 13).await).await.revision, 14);
+    });
+}
+
+#[test]
+fn a_reader_holds_no_revision_above_its_limit() {
+    let server = Server::start();
+    run(async {
+        let client = client_of(&server);
+        let limited = async |last| {
+            let mut revisions = after(&client, last).await;
+            revisions.set_limit(MemoryLimit { revision_bytes: 10_000, event_bytes: 2_000 });
+            revisions
+        };
+        for number in 0..20 {
+            let key = format!("k{number:01000}").into();
+            client.call(&pb::PutRequest { key, ..<_>::default() }).await.expect("a put");
+        }
+        let (key, range_end) = (b"k".as_slice().into(), PREFIX_END.into());
+        let delete = pb::DeleteRangeRequest { key, range_end, ..<_>::default() };
+        client.call(&delete).await.expect("a delete");
+        put(&client, "a", "1").await;
+        let (key, value) = (b"a".as_slice().into(), vec![0; 3_000].into());
+        client.call(&pb::PutRequest { key, value, ..<_>::default() }).await.expect("a put");
+
+        let mut revisions = limited(1).await;
+        for revision in 2..22 {
+            assert_eq!(changes(&mut revisions).await.revision, revision);
+        }
+        assert!(matches!(revisions.next().await, Err(Error::TooLarge { next: 22 })));
+        // A watch begins with the last known revision, which may be too large by now.
+        let mut revisions = limited(22).await;
+        assert_eq!(changes(&mut revisions).await.revision, 23);
+        assert!(matches!(revisions.next().await, Err(Error::TooLarge { next: 24 })));
     });
 }
 

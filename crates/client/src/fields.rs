@@ -15,6 +15,8 @@ pub(crate) enum Piece {
     /// An encoded field, with its key.
     Field(Bytes),
     EndOfMessage,
+    /// The next field exceeds [`Fields::field_bytes_max`]. The stream cannot be read any further.
+    TooLarge,
 }
 
 #[derive(Debug, Default)]
@@ -22,6 +24,7 @@ pub(crate) struct Fields {
     received: BytesMut,
     /// The bytes of the current message that have not been returned. `None` between messages.
     left_bytes: Option<usize>,
+    pub(crate) field_bytes_max: Option<usize>,
 }
 
 impl Fields {
@@ -47,6 +50,9 @@ impl Fields {
             return Ok(None);
         };
         let len = field_len(head).filter(|len| *len <= left_bytes).ok_or_else(malformed)?;
+        if self.field_bytes_max.is_some_and(|bytes_max| len > bytes_max) {
+            return Ok(Some(Piece::TooLarge));
+        }
         if self.received.len() < len {
             return Ok(None);
         }
@@ -97,12 +103,21 @@ mod tests {
                     match piece {
                         Piece::Field(field) => response.merge(field).expect("valid"),
                         Piece::EndOfMessage => received.push(std::mem::take(&mut response)),
+                        Piece::TooLarge => panic!("there is no limit"),
                     }
                 }
                 assert!(fields.received.len() < 310);
             }
             assert_eq!(received, sent);
         }
+    }
+
+    #[test]
+    fn a_field_is_too_large_before_it_has_arrived() {
+        let mut fields = Fields { field_bytes_max: Some(100), ..Fields::default() };
+        fields.push(&[0, 0, 0, 0, 101, 1 << 3 | 2, 99]);
+        fields.push(&[0; HEAD_BYTES_MAX]);
+        assert_eq!(fields.take().expect("valid"), Some(Piece::TooLarge));
     }
 
     #[test]

@@ -29,6 +29,15 @@ use super::{Client, Error as CallError, Stream};
 /// How long `compacted` waits for the server to cancel its watch from revision 1.
 const COMPACTED_WAIT: Duration = Duration::from_secs(1);
 
+/// What a reader may hold, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct MemoryLimit {
+    /// The memory of one revision's events.
+    pub revision_bytes: usize,
+    /// The encoded size of one event.
+    pub event_bytes: usize,
+}
+
 /// Reads a source's revisions. It holds one revision at a time, however many a response has.
 pub struct Revisions {
     client: Rc<Client>,
@@ -39,6 +48,9 @@ pub struct Revisions {
     response: WatchResponse,
     /// Events received but not yet returned.
     arrived: VecDeque<Event>,
+    /// The memory of those that belong to the same revision as the last one.
+    arrived_bytes: usize,
+    limit: Option<MemoryLimit>,
     /// Whether the response that is arriving has had an event.
     has_events: bool,
     /// Whether the last event in `arrived` completes its revision.
@@ -59,6 +71,8 @@ impl Revisions {
             stream: None,
             response: WatchResponse::default(),
             arrived: VecDeque::new(),
+            arrived_bytes: 0,
+            limit: None,
             has_events: false,
             is_complete: false,
             fragments_after: None,
@@ -67,18 +81,25 @@ impl Revisions {
         Ok(revisions)
     }
 
+    /// From now on, a revision that exceeds `limit` fails with [`Error::TooLarge`], before more than
+    /// that has arrived.
+    pub fn set_limit(&mut self, limit: MemoryLimit) {
+        self.limit = Some(limit);
+    }
+
     /// Waits for the next revision. Cancel safe. It must not be called again after an error.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         loop {
-            while let Some(changes) = self.complete() {
-                let expected = self.last + 1;
-                if changes.revision == expected {
-                    self.last = expected;
-                    return Ok(changes);
-                }
-                if changes.revision != self.last {
+            let expected = self.last + 1;
+            if let Some(changes) = self.complete() {
+                if changes.revision != expected {
                     return Err(Error::Gap { expected, found: changes.revision });
                 }
+                self.last = expected;
+                return Ok(changes);
+            }
+            if self.limit.is_some_and(|limit| self.arrived_bytes > limit.revision_bytes) {
+                return Err(Error::TooLarge { next: expected });
             }
             if let Some(after) = self.fragments_after
                 && self.arrived.is_empty()
@@ -92,6 +113,7 @@ impl Revisions {
                 self.open().await?;
                 continue;
             };
+            fields.field_bytes_max = self.limit.map(|limit| limit.event_bytes);
             let next = stream.next_piece(fields).await;
             if self.fragments_after.is_none() && is_too_large(&next) {
                 self.stream = None;
@@ -104,13 +126,26 @@ impl Revisions {
     }
 
     fn receive(&mut self, piece: Piece) -> Result<(), Error> {
+        if piece == Piece::TooLarge {
+            return Err(Error::TooLarge { next: self.last + 1 });
+        }
         if let Piece::Field(field) = piece {
+            // An event shares the buffer in which it has arrived. That buffer and the queue can both
+            // be half empty.
+            let bytes = 2 * (field.len() + size_of::<Event>());
             self.response.merge(field).map_err(|error| CallError::NotGrpc(error.to_string()))?;
             let Some(event) = self.response.events.pop() else { return Ok(()) };
             if event.kv.is_none() {
                 return Err(Error::Ended("an event has no key".to_owned()));
             }
-            self.arrived.push_back(event);
+            // The watch begins with a revision that the caller already has, whatever its size.
+            if revision(&event) != self.last {
+                if self.arrived.back().map(revision) != Some(revision(&event)) {
+                    self.arrived_bytes = 0;
+                }
+                self.arrived_bytes += bytes;
+                self.arrived.push_back(event);
+            }
             self.has_events = true;
             self.is_complete = false;
             return Ok(());
@@ -135,7 +170,12 @@ impl Revisions {
             return None;
         }
         let count = self.arrived.partition_point(|event| self::revision(event) <= revision);
-        Some(Changes { revision, events: self.arrived.drain(..count).collect() })
+        // The events keep their allocation, because a large revision may not fit twice.
+        let later = self.arrived.split_off(count);
+        if later.is_empty() {
+            self.arrived_bytes = 0;
+        }
+        Some(Changes { revision, events: mem::replace(&mut self.arrived, later).into() })
     }
 
     async fn open(&mut self) -> Result<(), CallError> {

@@ -63,6 +63,7 @@ impl<E: Environment> Sink<()> for Replicator<'_, E> {
         self.send(Import { first, revisions, leases: pairs(&leases), ..self.next_import() })
             .await?;
         self.revision = last;
+        self.no_room = None;
         Ok(())
     }
 
@@ -89,6 +90,10 @@ impl<E: Environment> Sink<()> for Replicator<'_, E> {
 
     async fn compact(&mut self, revision: i64) -> Result<(), Error> {
         match self.request_engine(Request::Compact { revision, physical: false }).await {
+            Ok(_) if self.no_room.is_some() => {
+                self.free_garbage().await;
+                Ok(())
+            }
             Ok(_) | Err(Error::Own(request::Error::Rejected(TxnError::Compacted))) => Ok(()),
             Err(error) => Err(error),
         }

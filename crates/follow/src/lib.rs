@@ -145,6 +145,9 @@ pub enum Error {
     /// all later ones.
     #[error("the source compacted revision {0} while it was being compared")]
     Overtaken(Revision),
+    /// This cluster lacks the memory or the disk space for the source's next change, as the text says.
+    #[error("this cluster has no room for the source's next change: {0}")]
+    NoRoom(String),
     /// The source sent unexpected revisions.
     #[error("{0}")]
     Revisions(history::Error),
@@ -154,10 +157,11 @@ pub enum Error {
 
 impl From<history::Error> for Error {
     fn from(error: history::Error) -> Error {
-        use history::Error::{Call, Compacted};
+        use history::Error::{Call, Compacted, TooLarge};
         match error {
             Call(error) => Error::Source(error),
             Compacted { .. } => Error::Compacted(error.to_string()),
+            TooLarge { .. } => Error::NoRoom(error.to_string()),
             error => Error::Revisions(error),
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use cored_engine::request::{self, Import, Request};
 use cored_proto::coredpb::StandbyReport;
+use cored_proto::history;
 use cored_store::auth::Store;
 use cored_store::standby::{Progress, SourceRecord, State};
 use cored_store::txn::TxnError;
@@ -25,6 +26,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The pause after a first failure, and between a non-leader's checks whether it has become the leader.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The pause while this cluster has no room. Each attempt has the source hash its data, and send the
+/// rejected revision again.
+const NO_ROOM_RETRY_DELAY: Duration = Duration::from_secs(5);
+
 pub(super) struct Replicator<'a, E> {
     pub(super) environment: &'a E,
     pub(super) source: &'a Source<'a, E>,
@@ -40,6 +45,8 @@ pub(super) struct Replicator<'a, E> {
     pub(super) record: Arc<SourceRecord>,
     /// The attempts that have failed since the last complete poll.
     failures: u32,
+    /// The last [`Error::NoRoom`], until the standby has moved on. Its polls succeed meanwhile.
+    pub(super) no_room: Option<String>,
     /// Whether this cluster is still a standby, and its users and roles.
     follows: bool,
     pub(super) users: Arc<Store>,
@@ -69,6 +76,7 @@ impl<'a, E: Environment> Replicator<'a, E> {
             revision: Revision::ZERO,
             record: Arc::default(),
             failures: 0,
+            no_room: None,
             follows: true,
             users: Arc::default(),
             fence: None,
@@ -88,6 +96,7 @@ impl<'a, E: Environment> Replicator<'a, E> {
             }
             let (text, delay) = match &error {
                 Error::Own(request::Error::NoLeader) => (String::new(), FIRST_RETRY_DELAY),
+                Error::NoRoom(_) => (error.to_string(), NO_ROOM_RETRY_DELAY),
                 error if self.failures == 0 => (error.to_string(), FIRST_RETRY_DELAY),
                 error => (error.to_string(), RETRY_DELAY),
             };
@@ -96,6 +105,11 @@ impl<'a, E: Environment> Replicator<'a, E> {
             }
             last = text;
             self.record_failure(&error).await;
+            if matches!(error, Error::NoRoom(_))
+                && self.no_room.replace(error.to_string()).is_none()
+            {
+                self.free_garbage().await;
+            }
             self.wait(commands, &error, self.environment.now() + delay).await;
         }
         tracing::info!("this cluster is no longer a standby; --follow has no effect");
@@ -105,7 +119,13 @@ impl<'a, E: Environment> Replicator<'a, E> {
         self.record.state(self.follows, self.environment.unix_ms())
     }
 
-    /// Tells all members that replication has diverged, or has failed more than once.
+    /// Frees the memory of compacted versions, which otherwise waits until there are many.
+    pub(super) async fn free_garbage(&mut self) {
+        // A checkpoint that fails has its own condition.
+        let _ = self.request_engine(Request::Checkpoint).await;
+    }
+
+    /// Tells all members that replication has diverged, has no room, or has failed more than once.
     async fn record_failure(&mut self, error: &Error) {
         self.failures += 1;
         let progress = match error {
@@ -113,6 +133,7 @@ impl<'a, E: Environment> Replicator<'a, E> {
                 Progress::Diverged(reason.clone())
             }
             Error::Own(_) => return self.failures = 0,
+            Error::NoRoom(_) => Progress::Failing(error.to_string()),
             _ if self.failures == 1 => return,
             error => Progress::Failing(error.to_string()),
         };
@@ -132,9 +153,12 @@ impl<'a, E: Environment> Replicator<'a, E> {
         // A fence requested by a former leader may have reached the source only now.
         self.unfence().await?;
         self.failures = 0;
+        if self.revision >= polled.latest {
+            self.no_room = None;
+        }
         self.write_record(SourceRecord {
             caught_up_ms: polled.caught_up_ms.unwrap_or(self.record.caught_up_ms),
-            progress: Progress::Replicating,
+            progress: self.no_room.clone().map_or(Progress::Replicating, Progress::Failing),
             ..(*self.record).clone()
         })
         .await
@@ -302,6 +326,12 @@ impl<'a, E: Environment> Replicator<'a, E> {
         match self.request_engine(Request::Import(Box::new(import))).await {
             Err(Error::Own(request::Error::Rejected(TxnError::FutureRevision))) if self.follows => {
                 Err(Error::Rejected(format!("revision {} is not the next one here", first.0)))
+            }
+            Err(Error::Own(request::Error::Rejected(TxnError::RecordTooLarge))) => {
+                Err(history::Error::TooLarge { next: first.0 }.into())
+            }
+            Err(Error::Own(request::Error::NoSpace)) => {
+                Err(Error::NoRoom("its memory or its disk is full".to_owned()))
             }
             done => done.map(drop),
         }

@@ -390,7 +390,7 @@ async fn start_watch<S: Session, K: Sink<S::File>>(
     session: &mut S,
     sink: &mut K,
 ) -> Result<(), Error> {
-    use history::Error::{Compacted, Gap};
+    use history::Error::{Compacted, Gap, TooLarge};
     let last = sink.revision();
     let mut position = Revision(last.0 - K::RECENT_REVISIONS).max(Revision::FIRST).min(last);
     session.watch(position).await?;
@@ -402,9 +402,11 @@ async fn start_watch<S: Session, K: Sink<S::File>>(
             }
             // The sink has these revisions, so their loss must not end the replication. A compaction
             // during the watch can also show as a gap, if it removes all events of its own revision.
-            Err(Compacted { compacted: skipped, .. } | Gap { found: skipped, .. })
-                if skipped > position.0 =>
-            {
+            Err(
+                Compacted { compacted: skipped, .. }
+                | Gap { found: skipped, .. }
+                | TooLarge { next: skipped },
+            ) if skipped > position.0 => {
                 position = Revision(skipped).min(last);
                 session.watch(position).await?;
             }
