@@ -79,15 +79,9 @@ pub(super) fn assemble(recovered: Recovered) -> Result<Assembled, Failure> {
     let sender = prepared.events.sender.clone();
     let replaced = move || drop(sender.send(Event::Replaced));
     let usage = Arc::clone(order.usage());
-    let background = Background::start(
-        checkpoints,
-        reserve.clone(),
-        usage,
-        peers,
-        replaced,
-        wake_cores(&meshes),
-    )
-    .map_err(system("start the checkpoint thread"))?;
+    let wake = wake_cores(&meshes);
+    let background = Background::start(checkpoints, reserve.clone(), usage, peers, replaced, wake)
+        .map_err(system("start the checkpoint thread"))?;
     let (source, engine_requests) = standby::start(config, &plan, order.usage())?;
     let limits = front_limits(&prepared, &network, &members);
     let has_peers = members.others().next().is_some();

@@ -115,8 +115,6 @@ fn a_reader_holds_no_revision_above_its_limit() {
         let delete = pb::DeleteRangeRequest { key, range_end, ..<_>::default() };
         client.call(&delete).await.expect("a delete");
         put(&client, "a", "1").await;
-        let (key, value) = (b"a".as_slice().into(), vec![0; 3_000].into());
-        client.call(&pb::PutRequest { key, value, ..<_>::default() }).await.expect("a put");
 
         let mut revisions = limited(1).await;
         for revision in 2..22 {
@@ -126,6 +124,8 @@ fn a_reader_holds_no_revision_above_its_limit() {
         // A watch begins with the last known revision, which may be too large by now.
         let mut revisions = limited(22).await;
         assert_eq!(changes(&mut revisions).await.revision, 23);
+        let (key, value) = (b"a".as_slice().into(), vec![0; 3_000].into());
+        client.call(&pb::PutRequest { key, value, ..<_>::default() }).await.expect("a put");
         assert!(matches!(revisions.next().await, Err(Error::TooLarge { next: 24 })));
     });
 }

@@ -120,6 +120,9 @@ fn assert_stalls(mut standby: Cluster, cgroup: &Cgroup, reason: &str, last: i64)
     let wait_for_stall = || {
         wait_until("it says why it has stalled", || {
             assert_eq!(cgroup.oom_kills(), 0);
+            if Http::try_connect(port).is_err() {
+                return false;
+            }
             let report = status_at(port).filter(|it| it.leads);
             report.and_then(|it| it.reason).is_some_and(|it| it.contains(reason))
         });

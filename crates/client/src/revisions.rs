@@ -82,7 +82,8 @@ impl Revisions {
     }
 
     /// From now on, a revision that exceeds `limit` fails with [`Error::TooLarge`], before more than
-    /// that has arrived.
+    /// that has arrived. An event that is too large is not decoded, so it can also fail the revision
+    /// before its own, if both are in one response.
     pub fn set_limit(&mut self, limit: MemoryLimit) {
         self.limit = Some(limit);
     }
