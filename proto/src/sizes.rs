@@ -21,6 +21,3 @@ pub fn message_bytes(max_request_bytes: usize) -> usize {
 /// A watch's error for a revision that does not fit in a gRPC message.
 pub const TOO_LARGE: &str =
     "the events of one revision exceed 2 GiB; watch with the option fragment";
-
-/// How cored 0.6 ends a watch if it cannot hold the events of one revision at the same time.
-pub const NO_MEMORY: &str = "the events of one revision do not fit in the memory of this member";

@@ -156,18 +156,16 @@ impl Client {
         let token = self.authenticate(&connection).await?;
         if !connection.states_identity {
             let mut stream = connection.start(StatusRequest::PATH, token.as_deref()).await?;
-            connection.checks_headers =
-                match unary(&mut stream, &StatusRequest {}, usize::MAX).await {
-                    Ok(status) => {
-                        let cluster_id = status.header.unwrap_or_default().cluster_id;
-                        self.pin.check(self.pin.get().unstated(cluster_id))?;
-                        // A standby of 0.7 passes on responses with its source's cluster ID.
-                        status.cored_version.is_empty()
-                    }
-                    // This user may not ask, so the first response has to tell.
-                    Err(Error::Status { .. }) => true,
-                    Err(error) => return Err(error),
-                };
+            match unary(&mut stream, &StatusRequest {}, usize::MAX).await {
+                Ok(status) => {
+                    let cluster_id = status.header.unwrap_or_default().cluster_id;
+                    self.pin.check(self.pin.get().unstated(cluster_id))?;
+                }
+                // This user may not ask, so the first response has to tell.
+                Err(Error::Status { .. }) => {}
+                Err(error) => return Err(error),
+            }
+            connection.checks_headers = true;
         }
         Ok(Login { connection, token })
     }

@@ -19,7 +19,7 @@ use std::time::Duration;
 use cored_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 pub use cored_proto::history::{ALL, Changes, Error, read_at};
 use cored_proto::mvccpb::Event;
-use cored_proto::sizes::{NO_MEMORY, TOO_LARGE};
+use cored_proto::sizes::TOO_LARGE;
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -199,7 +199,7 @@ fn watch_from(start_revision: i64) -> WatchCreateRequest {
 fn is_too_large(next: &Result<Option<Piece>, CallError>) -> bool {
     match next {
         Err(CallError::Status { message, .. }) => {
-            ["message larger than max", TOO_LARGE, NO_MEMORY].iter().any(|it| message.contains(it))
+            ["message larger than max", TOO_LARGE].iter().any(|it| message.contains(it))
         }
         _ => false,
     }

@@ -279,8 +279,7 @@ impl Api {
     /// the alarm for an exceeded quota.
     pub(crate) async fn write_error(&self, error: Error) -> Status {
         match error {
-            // While the cluster has no quota, a leader of release 0.7 has applied its own.
-            Error::Rejected(TxnError::OverQuota) if self.settings.usage.has_cluster_quota() => {
+            Error::Rejected(TxnError::OverQuota) => {
                 // The engine has just accepted the write's permit.
                 if let Ok(permit) = self.queue.auth().map(|auth| auth.permit()) {
                     Box::pin(self.raise_no_space(permit)).await;

@@ -111,7 +111,7 @@ fields! {
 }
 
 /// A member reports the end of its history only to its own clients. In a peer message, this takes
-/// the place of a number that release 0.7 expects.
+/// the place of a number that release 0.8 expects.
 impl Field for HistoryEnd {
     fn put(&self, out: &mut Vec<u8>) {
         0_u64.put(out);

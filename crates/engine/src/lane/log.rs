@@ -32,8 +32,8 @@ pub enum LogRecordKind {
 ///     24   len  entry: its data; hard state: nothing, or the member's watermark
 /// ```
 ///
-/// The watermark is encoded as a no-op redo record at that position. Release 0.7 ignores such a
-/// body, so it is logged whatever the cluster version is.
+/// The watermark is encoded as a no-op redo record at that position. Releases before 0.8 logged
+/// none.
 #[derive(Clone, Debug)]
 pub struct LogRecord {
     pub kind: LogRecordKind,

@@ -107,10 +107,6 @@ impl Usage {
         self.quota_bytes.load(Relaxed)
     }
 
-    pub fn has_cluster_quota(&self) -> bool {
-        self.cluster_quota_bytes.load(Relaxed) >= 0
-    }
-
     /// Returns whether the cluster's quota lets the store grow by `bytes`. At the quota, this may
     /// revoke pins and allow an excess; see [`Pins::make_space`].
     pub fn make_space(&self, bytes: i64) -> bool {

@@ -7,8 +7,8 @@ use crate::mvcc::VersionRef;
 use crate::types::{KeyRange, Revision};
 use crate::work::Meter;
 
-/// The `min_create_revision` that marks a [deferred] range. A count ignores its filters, so a leader
-/// of release 0.7 serves such a range too. A client that sets it is only charged more.
+/// The `min_create_revision` that marks a [deferred] range. A client that sets it is only charged
+/// more.
 const DEFERRED: i64 = i64::MIN;
 
 pub(super) fn keys_of(request: &pb::RangeRequest) -> KeyRange {

@@ -27,7 +27,7 @@
 //! cost one message. A lost request therefore waits for those before it, but never for later ones.
 //!
 //! A notice is a response whose request ID has the [`QUEUE_NOTICE`] bit set. It is an error if the
-//! leader has made no progress. Release 0.7 finds no request with such an ID, and ignores it.
+//! leader has made no progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
