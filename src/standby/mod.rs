@@ -200,7 +200,8 @@ pub async fn serve(
     queue.auth_known().await;
     let source = queue.view().source_record.identity;
     // There is no source after a takeover. The thread then exits without having contacted anything.
-    if source == ClusterIdentity::default() {
+    // A standby of 0.4 or earlier knows no ID of its source, so only the comparison of the data counts.
+    if !queue.view().follows {
         return tracing::warn!("this cluster is not a standby; --follow has no effect");
     }
     // The thread may have failed to start.

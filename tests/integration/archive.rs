@@ -581,15 +581,13 @@ fn a_recovery_a_restore_and_a_forced_start_get_new_incarnations() {
 }
 
 #[test]
-fn an_archive_of_release_0_6_is_rejected_untouched() {
+fn an_archive_of_release_0_6_is_not_continued() {
     let directory = common::directory();
     let path = directory.path();
     for name in ["0000000000000000001.snapshot", "0000000000000000002.changes.open"] {
         fs::write(path.join(name), "old").expect("written");
     }
-    let archived = common::ctl::output(coredctl().arg("archive").arg(path));
-    for error in [archived.err(), verify(path).err(), Some(restore_error(path, &["--salvage"]))] {
-        assert!(error.as_ref().is_some_and(|it| it.contains("with coredctl 0.6")), "{error:?}");
-    }
+    let error = common::ctl::output(coredctl().arg("archive").arg(path)).expect_err("it is old");
+    assert!(error.contains("archive to a new directory"), "{error}");
     assert_eq!(fs::read_dir(path).expect("a directory").count(), 2);
 }

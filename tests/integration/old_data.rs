@@ -1,6 +1,6 @@
-//! The current build must open the data directories and restore the backups of the releases since 0.7,
-//! and reject older formats with advice. `tests/releases/make.sh` generates the fixtures in
-//! `tests/releases`: a backup, and the data directory of a killed member.
+//! The current build must open the data directories, and restore the backups, of all releases.
+//! `tests/releases/make.sh` generates the fixtures in `tests/releases`: a backup, and the data directory
+//! of a killed member.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,20 +12,12 @@ use crate::common;
 use crate::common::http::{b64, number, text};
 use crate::common::{Process, Server, ServerSetup};
 
-/// The releases whose data directories are rejected, and the reason that the error must give.
-const REJECTED: [(&str, &str); 4] = [
-    ("0.2.0", "the layout of cored 0.1 and 0.2"),
-    ("0.4.0", "the format 3"),
-    ("0.5.0", "the cluster version 0.5"),
-    ("0.6.0", "the cluster version 0.6"),
-];
-
-/// The last release whose backups have an older format.
-const OLDER_BACKUP: &str = "0.4.0";
+/// The minor version of the latest release that has fixtures.
+pub const LATEST: u8 = 8;
 
 /// All keys at the latest revision, as `key=value create mod version lease`. Large values are shown
 /// as their length.
-const NOW: &[&str] = &[
+pub const NOW: &[&str] = &[
     "a=three 2 11 3 0",
     "big=70000 7 7 1 0",
     "d=two 5 16 2 0",
@@ -35,7 +27,7 @@ const NOW: &[&str] = &[
 ];
 
 /// All keys at revision 10, the last compaction, in the format of `NOW`.
-const BEFORE: &[&str] = &[
+pub const BEFORE: &[&str] = &[
     "a=two 2 9 2 0",
     "big=70000 7 7 1 0",
     "c=one 4 4 1 0",
@@ -68,34 +60,29 @@ fn leased_keys(server: &Server, lease: i64) -> Vec<String> {
     response["keys"].as_array().into_iter().flatten().map(text).collect()
 }
 
-/// The files in `tests/releases` whose names end with `suffix`, each with its release.
-fn releases(suffix: &str) -> Vec<(String, PathBuf)> {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
-    let paths =
-        fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path());
-    let release = |path: PathBuf| {
-        let release = path.file_name()?.to_str()?.strip_suffix(suffix)?.to_owned();
-        Some((release, path))
-    };
-    let found: Vec<_> = paths.filter_map(release).collect();
-    assert!(found.iter().any(|(release, _)| release == "0.7.0"), "a release is missing: {found:?}");
-    found
+/// The file of release 0.`minor` with this suffix.
+pub fn fixture(minor: u8, suffix: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/releases/0.{minor}.0.{suffix}"))
 }
 
-fn unpack(archive: &Path) -> ServerSetup {
+pub fn extract(archive: &Path, directory: &Path) {
+    let status = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(directory).status();
+    assert!(status.expect("there is tar").success());
+}
+
+fn unpack(minor: u8) -> ServerSetup {
     let place = ServerSetup::new();
-    let mut tar = Command::new("tar");
-    let unpacked = tar.arg("-xzf").arg(archive).arg("-C").arg(place.directory.path()).status();
-    assert!(unpacked.expect("there is tar").success());
+    extract(&fixture(minor, "tar.gz"), place.directory.path());
     fs::rename(place.directory.path().join("old.etcd"), place.data()).expect("unpacked");
     place
 }
 
-fn check(place: ServerSetup) {
-    let mut verify = Command::new(common::binary());
-    let (status, output) = Process::spawn(verify.arg("verify").arg(place.data())).end();
-    assert!(status.success(), "{output}");
+/// Runs `cored verify` or `cored dump`.
+fn inspect(command: &str, place: &ServerSetup) -> (ExitStatus, String) {
+    Process::spawn(Command::new(common::binary()).arg(command).arg(place.data())).end()
+}
 
+fn check(place: ServerSetup) {
     let mut server = Server::start_in(place, |_| ());
     for restart in [false, true] {
         if restart {
@@ -120,40 +107,61 @@ fn check(place: ServerSetup) {
 }
 
 #[test]
-fn a_data_directory_opens_intact_or_is_rejected_untouched() {
+fn the_data_directory_of_every_release_opens() {
     if common::skips_other_server() {
         return;
     }
-    for (release, archive) in releases(".tar.gz") {
-        println!("{release}");
-        match REJECTED.iter().find(|(name, _)| *name == release) {
-            Some((_, reason)) => check_rejected(&archive, reason),
-            None => check(unpack(&archive)),
+    assert!(!fixture(LATEST + 1, "tar.gz").exists(), "raise LATEST");
+    for minor in 1..=LATEST {
+        println!("0.{minor}");
+        check(unpack(minor));
+    }
+}
+
+#[test]
+fn verify_and_dump_leave_an_old_data_directory_as_it_is() {
+    if common::skips_other_server() {
+        return;
+    }
+    for minor in 1..=LATEST {
+        let place = unpack(minor);
+        let (status, output) = inspect("verify", &place);
+        assert!(status.success() && output.contains("at revision 10: "), "0.{minor}: {output}");
+        let (status, output) = inspect("dump", &place);
+        if minor <= 2 {
+            assert!(status.code() == Some(16) && output.contains("Start cored on"), "{output}");
+        } else {
+            assert!(status.success() && output.contains("revision 10, "), "0.{minor}: {output}");
         }
+        let untouched = unpack(minor);
+        let mut diff = Command::new("diff");
+        diff.args(["-r", "--exclude=lock"]).arg(place.data()).arg(untouched.data());
+        assert!(diff.status().expect("there is diff").success());
+    }
+}
+
+#[test]
+fn an_old_data_directory_is_recovered() {
+    if common::skips_other_server() {
+        return;
+    }
+    for minor in 2..=5 {
+        let place = unpack(minor);
+        let mut recover = Command::new(common::ctl::binary());
+        common::ctl::output(recover.args(["recover", "--yes"]).arg(place.data()))
+            .expect("recovered");
+        assert_eq!(keys(&Server::start_in(place, |_| ()), 0), NOW, "0.{minor}");
     }
 }
 
 #[test]
 fn the_data_directory_of_the_first_release_with_deltas_has_one() {
-    let found = releases(".tar.gz").into_iter().find(|(name, _)| name == "0.8.0");
-    assert_eq!(unpack(&found.expect("a fixture").1).deltas(), Some(1));
+    assert_eq!(unpack(8).deltas(), Some(1));
 }
 
-fn check_rejected(archive: &Path, reason: &str) {
-    let (place, untouched) = (unpack(archive), unpack(archive));
-    for flags in [&[][..], &["--follow=http://127.0.0.1:1"]] {
-        let (status, output) = Process::spawn(place.command().args(flags)).end();
-        assert_eq!(status.code(), Some(16), "{output}");
-        assert!(output.contains(reason) && output.contains("run cored 0.7"), "{output}");
-    }
-    let diff = Command::new("diff").arg("-r").arg(place.data()).arg(untouched.data()).status();
-    assert!(diff.expect("there is diff").success());
-}
-
-/// Unpacks the backup of `release` next to the data directory of `place`.
-fn unpack_backup(release: &str, place: &ServerSetup) -> PathBuf {
-    let found = releases(".snap.gz").into_iter().find(|(name, _)| name == release);
-    let packed = fs::File::open(found.expect("it has a backup").1).expect("a file");
+/// Unpacks the backup of a release next to the data directory of `place`.
+fn unpack_backup(minor: u8, place: &ServerSetup) -> PathBuf {
+    let packed = fs::File::open(fixture(minor, "snap.gz")).expect("a file");
     let backup = place.directory.path().join("backup");
     let mut unpacked = fs::File::create(&backup).expect("created");
     std::io::copy(&mut flate2::read::GzDecoder::new(packed), &mut unpacked).expect("unpacked");
@@ -180,21 +188,21 @@ fn check_restored(backup: &Path, place: ServerSetup) {
 }
 
 #[test]
-fn a_backup_is_restored_or_rejected_with_advice() {
+fn the_backup_of_every_release_is_restored() {
     if common::skips_other_server() {
         return;
     }
-    for (release, _) in releases(".snap.gz") {
-        println!("{release}");
+    let mut statuses = Vec::new();
+    for minor in 1..=LATEST {
+        println!("0.{minor}");
         let place = ServerSetup::new();
-        let backup = unpack_backup(&release, &place);
-        if release == OLDER_BACKUP {
-            let (status, output) = restore(&backup, &place);
-            assert_eq!(status.code(), Some(16), "{output}");
-            assert!(output.contains("Restore it with coredctl 0.6"), "{output}");
-            assert!(!place.data().exists());
-        } else {
-            check_restored(&backup, place);
-        }
+        let backup = unpack_backup(minor, &place);
+        let mut status = Command::new(common::ctl::binary());
+        let status = common::ctl::output(status.args(["snapshot", "status"]).arg(&backup));
+        // The hash, the revision and the number of keys.
+        statuses
+            .push(Vec::from_iter(status.expect("valid").split(", ").take(3).map(str::to_owned)));
+        check_restored(&backup, place);
     }
+    assert!(statuses.iter().all(|it| *it == statuses[0] && it[1..] == ["10", "6"]), "{statuses:?}");
 }

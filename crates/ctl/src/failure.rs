@@ -51,7 +51,7 @@ pub enum Failure {
     /// The backup is valid but cannot be used as requested.
     #[error("{0}")]
     Rejected(String),
-    /// The file has the format of another release: a newer one, or one that is too old.
+    /// The file has the format of a newer release, or is an archive that cannot be continued.
     #[error("{path}: {why}")]
     Newer { path: PathBuf, why: String },
     /// An error that would also stop a member.
@@ -156,9 +156,9 @@ impl Failure {
             let error = error.into();
             let why = error.to_string();
             match error {
-                native::Error::Manifest(
-                    ManifestError::Newer { .. } | ManifestError::Older { .. },
-                ) => Failure::Newer { path, why },
+                native::Error::Manifest(ManifestError::Newer { .. }) => {
+                    Failure::Newer { path, why }
+                }
                 _ => Failure::Corrupt { path, why },
             }
         }

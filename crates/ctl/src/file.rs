@@ -1,6 +1,7 @@
 //! Backup files: memory-maps one, detects whether cored or etcd wrote it, and verifies its
 //! checksum. Also creates files atomically.
 
+use std::cell::OnceCell;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -8,10 +9,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use cored_client::snapshot::{SHA256_BYTES, has_checksum};
+use cored_disk::old_formats::ConvertedBackup;
 use cored_engine::checkpoint_format::Snapshot;
 use cored_store::mvcc::VersionRef;
 use cored_store::types::KeyRange;
 use memmap2::Mmap;
+use rustix::fs::Access;
 use sha2::{Digest as _, Sha256};
 
 use super::backup::Backup;
@@ -33,6 +36,8 @@ pub struct BackupFile {
     pub path: PathBuf,
     mapped: Bytes,
     pub kind: Kind,
+    /// Once it has been opened, the conversion of a cored backup, if that has an old format.
+    converted: OnceCell<Option<ConvertedBackup>>,
 }
 
 impl BackupFile {
@@ -56,7 +61,7 @@ impl BackupFile {
             let why = "not a backup in a known format".into();
             return Err(Failure::NotABackup { path, why });
         };
-        Ok(BackupFile { path, mapped, kind })
+        Ok(BackupFile { path, mapped, kind, converted: OnceCell::new() })
     }
 
     /// The file's contents without the trailing checksum.
@@ -80,8 +85,20 @@ impl BackupFile {
     /// Opens a cored backup, reading everything but the values. Fails with [`Failure::Newer`] if a
     /// newer release wrote it.
     pub fn own(&self) -> Result<native::Snapshot, Failure> {
-        native::Snapshot::open(self.mapped.slice_ref(self.bytes()))
-            .map_err(Failure::own(&self.path))
+        let bytes = self.mapped.slice_ref(self.bytes());
+        if self.converted.get().is_none() {
+            let scratch = temporary_directory();
+            let converted = ConvertedBackup::of(&bytes, &scratch).map_err(|error| match error {
+                native::Error::Io(error) => Failure::file(&scratch)(error),
+                error => Failure::own(&self.path)(error),
+            })?;
+            self.converted.get_or_init(|| converted);
+        }
+        let opened = match self.converted.get() {
+            Some(Some(converted)) => converted.open(),
+            _ => native::Snapshot::open(bytes),
+        };
+        opened.map_err(Failure::own(&self.path))
     }
 
     /// Opens an etcd backup.
@@ -141,6 +158,13 @@ pub fn map(file: &File) -> io::Result<Bytes> {
     // SAFETY: such files are immutable. If another process truncates the file anyway, this one dies
     // from a signal, with no other effect.
     unsafe { Mmap::map(file) }.map(Bytes::from_owner)
+}
+
+/// `$TMPDIR`, or else `/var/tmp`, because `/tmp` is often in memory.
+pub fn temporary_directory() -> PathBuf {
+    let on_disk = PathBuf::from("/var/tmp");
+    let is_usable = rustix::fs::access(&on_disk, Access::WRITE_OK).is_ok();
+    if is_usable && std::env::var_os("TMPDIR").is_none() { on_disk } else { std::env::temp_dir() }
 }
 
 fn hex(bytes: &[u8]) -> String {

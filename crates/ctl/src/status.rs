@@ -39,7 +39,7 @@ pub fn status(file: &BackupFile) -> Result<Status, Failure> {
                 hash: hash.map_err(Failure::own(path))?,
                 revision: snapshot.backup.revision,
                 keys: snapshot.checkpoint().live(),
-                bytes: snapshot.bytes(),
+                bytes: file.bytes().len() as u64,
                 version: OWN_VERSION.into(),
             })
         }

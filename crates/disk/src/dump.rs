@@ -17,10 +17,11 @@ use cored_store::types::{LaneId, Revision};
 use cored_wal::disk::direct::IoBackend;
 use cored_wal::{Error as LogError, Owner};
 
-use super::checkpoints::{DIRECTORY, manifest_file, published, read_manifest};
+use super::checkpoints::{DIRECTORY, manifest_file, published};
 use super::data_dir::{self, Identity};
 use super::file_system::OsFileSystem;
 use super::logs::{LogDirectory as _, WalDirectory};
+use super::old_formats::read_any_manifest;
 use crate::Error;
 
 /// The arguments of `cored dump`.
@@ -111,7 +112,7 @@ impl<W: Write> Dump<W> {
             self.line(format_args!("no checkpoint"));
         }
         for number in numbers {
-            match read_manifest(&OsFileSystem, &manifest_file(directory, number)) {
+            match read_any_manifest(&manifest_file(directory, number)) {
                 Ok(manifest) => self.manifest(directory, &manifest),
                 Err(failure) => self.fail(&format!("checkpoint {number}"), failure),
             }

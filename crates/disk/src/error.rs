@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cored_engine::replay::RecoverError;
-use cored_store::format_version::Release;
 use cored_store::mvcc::checkpoint::Corruption;
+use cored_store::types::Revision;
 use cored_wal::Error as LogError;
 use cored_wal::disk::is_full;
 
@@ -54,13 +54,24 @@ pub enum Error {
         commands: String,
     },
     #[error(
-        "{path} has {what}, and this release opens only what cored {oldest} has written. Nothing was \
-         changed. Upgrade one release at a time: run cored {oldest} on all members until `coredctl \
-         endpoint status -w fields` shows the cluster version {oldest}, run `coredctl defrag \
-         --cluster`, and then start this release. See docs/operations/upgrades.md",
-        oldest = Release::OLDEST
+        "cored cannot convert all of the etcd data in {path}: {what}. Nothing was changed. Migrate or \
+         delete that data with etcd, or pass --drop-unsupported-data to continue without it"
+    )]
+    Unsupported { path: PathBuf, what: String },
+    /// Only startup converts what [an earlier release](crate::old_formats) has stored.
+    #[error(
+        "{path} has {what}. Nothing was changed. Start cored on this directory or on a copy of it, \
+         which converts the data, and try again"
     )]
     OlderRelease { path: PathBuf, what: String },
+    #[error(
+        "{path} belongs to a cluster of cored 0.2, whose members cannot continue together. Nothing \
+         was changed. This member has epoch {epoch} and revision {revision}. Stop all members, and \
+         start each with this release to see its numbers. Then start the one with the highest epoch, \
+         and among those the highest revision, with --force-new-cluster, and add the others as new \
+         members. See docs/operations/upgrades.md"
+    )]
+    OldCluster { path: PathBuf, epoch: u64, revision: Revision },
     #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
     NewerFormat { path: PathBuf, found: u32, supported: u32 },
     #[error("{what}.{advice}", advice = DOWNGRADE_ADVICE)]
@@ -124,10 +135,12 @@ impl Error {
             Error::NotOurs { .. }
             | Error::Interrupted { .. }
             | Error::EarlierLogs { .. }
-            | Error::Etcd { .. } => 15,
-            Error::NewerFormat { .. } | Error::NewerRecord { .. } | Error::OlderRelease { .. } => {
-                16
-            }
+            | Error::Etcd { .. }
+            | Error::Unsupported { .. } => 15,
+            Error::NewerFormat { .. }
+            | Error::NewerRecord { .. }
+            | Error::OlderRelease { .. }
+            | Error::OldCluster { .. } => 16,
             Error::Lanes { .. } => 17,
             Error::LogMissing { .. } => 18,
             Error::Log { source, .. } | Error::Rewrite { source } => match source {

@@ -113,9 +113,7 @@ pub fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Option<Identity
         Err(source) => return Err(Error::Directory { path: file, source }),
     };
     let not_ours = |why: &str| Error::NotOurs { path: path.to_owned(), why: why.to_owned() };
-    let line = |key: &str| {
-        text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(": ")).map(str::to_owned)
-    };
+    let line = |key: &str| line_of(&text, key);
     if line("cored").as_deref() != Some("member") {
         return Err(not_ours("its identity file is not a member's"));
     }
@@ -126,15 +124,20 @@ pub fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Option<Identity
             return Err(Error::NewerFormat { path: file, found, supported: FORMAT_MAX });
         }
         Some(FORMAT_MIN..=FORMAT_MAX) => {}
-        Some(found @ 1..) => {
-            return Err(Error::OlderRelease { path: file, what: format!("the format {found}") });
+        Some(1..) => {
+            return Err(not_ours("its identity has a format that no release writes there"));
         }
         _ => return Err(not_ours("its identity has no format")),
     }
     decode(&text, line).map(Some).ok_or_else(|| not_ours("its identity is corrupt"))
 }
 
-fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity> {
+/// The value of the line with this key.
+pub(crate) fn line_of(text: &str, key: &str) -> Option<String> {
+    text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(": ")).map(str::to_owned)
+}
+
+pub(crate) fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity> {
     let checked = text.rfind("check: ")?;
     // Compare as text: a bit flip can turn a hex digit to upper case without changing its value.
     if line("check")? != format!("{:08x}", crc32c::crc32c(&text.as_bytes()[..checked])) {

@@ -15,6 +15,8 @@
 //! files            directories, disk usage         backup       our format and etcd's (bbolt)
 //! restore          creates it from a backup        convert      converts etcd's in place
 //! verify, dump     check and print the directory of a stopped member
+//! old_formats      converts what earlier releases have stored
+//! summary          what verify reports
 //! error            errors and their exit codes     file_system  real or simulated files
 //! pacing           spreads out the operations on a disk, and keeps them below its limit
 //! staging          fills it or exchanges its data, and keeps the old data
@@ -34,14 +36,17 @@ pub mod files;
 mod identity;
 pub mod initial_cluster;
 pub mod logs;
+pub mod old_formats;
 mod owner;
 pub mod pacing;
 pub mod restore;
 pub mod sizing;
 pub mod staging;
+mod summary;
 pub mod survivor;
 pub mod upload;
 pub mod verify;
 
 pub use data_dir::DB_PLACEHOLDER;
 pub use error::{EXIT_CORRUPT, Error};
+pub use summary::DirectorySummary;

@@ -3,49 +3,17 @@
 //!
 //! It locks the directory so that no member can start, but does not modify it.
 
-use std::fmt;
 use std::path::Path;
 
 use cored_config::WAL_DIR;
 use cored_store::mvcc::checkpoint::ReadError;
-use cored_store::types::Revision;
 
 use super::checkpoints::FilePart;
 use super::data_dir::{DataDirectory, Identity};
-use super::logs;
+use super::{logs, old_formats};
 use crate::Error;
 use crate::owner::OwnerGuard;
-
-/// A summary of an intact data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DirectorySummary {
-    pub cluster: u64,
-    pub member: u64,
-    pub checkpoint: Option<Revision>,
-    pub blocks: usize,
-    /// Number of live keys in the checkpoint.
-    pub keys: u64,
-    pub records: u64,
-    /// Total size of the log records.
-    pub bytes: u64,
-}
-
-impl fmt::Display for DirectorySummary {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let DirectorySummary { cluster, member, checkpoint, blocks, keys, records, bytes } = self;
-        writeln!(out, "member {member:x} of cluster {cluster:x}")?;
-        match checkpoint {
-            Some(at) => {
-                writeln!(
-                    out,
-                    "checkpoint at revision {at}: {keys} keys in {blocks} blocks, intact"
-                )?;
-            }
-            None => writeln!(out, "no checkpoint")?,
-        }
-        writeln!(out, "logs: {records} records, {bytes} bytes, intact")
-    }
-}
+use crate::summary::DirectorySummary;
 
 /// Verifies `data_dir`, whose logs are in `wal_dir` (by default `data_dir/member/wal`). Returns the
 /// first error found, with the same message as startup would, or [`Error::Locked`] if a member is
@@ -55,6 +23,9 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummar
     let wal_dir = wal_dir.unwrap_or(&inside);
     // The lock file may be new.
     let _owner = OwnerGuard::new(data_dir, wal_dir);
+    if let Some(summary) = old_formats::verify(data_dir, wal_dir)? {
+        return Ok(summary);
+    }
     let opened = DataDirectory::existing(data_dir)?;
     let Identity { cluster, member, .. } = *opened.identity();
     let checkpoints = opened.read_checkpoints()?;

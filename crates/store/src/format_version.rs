@@ -52,7 +52,9 @@ impl Release {
     /// the one to which a cluster can downgrade.
     pub const PREVIOUS: Release = V0_8;
 
-    /// The oldest release whose data this release reads. A cluster that starts on such data has that
+    /// The oldest release whose formats this release writes, which it does at any lower cluster version
+    /// too. It limits neither the peers nor the data: `cored_disk` converts the files of all earlier
+    /// releases, and their records are still valid. A cluster that starts on such data keeps its
     /// cluster version until all its members are running.
     pub const OLDEST: Release = V0_7;
 
@@ -85,12 +87,6 @@ impl Release {
         Release(number)
     }
 
-    /// The inverse of the [`Display`](fmt::Display) format.
-    pub fn parse(text: &str) -> Option<Release> {
-        let (major, minor) = text.split_once('.')?;
-        Some(Release::new(major.parse().ok()?, minor.parse().ok()?))
-    }
-
     /// Whether the tag or version `number` of this kind of format may be used with this release as
     /// the cluster version. The formats of [`Release::OLDEST`] always may.
     pub fn knows(self, formats: Formats, number: u8) -> bool {
@@ -107,7 +103,7 @@ impl Release {
         self >= V0_9
     }
 
-    /// False for the [placeholder](Release::default), and for a version from the history of the log.
+    /// False for the [placeholder](Release::default), and for a version of old data or an old log.
     pub fn is_supported(self) -> bool {
         self >= Release::OLDEST
     }
@@ -189,7 +185,6 @@ mod tests {
         let own = Release::OWN;
         assert!(env!("CARGO_PKG_VERSION").starts_with(&format!("{own}.")), "{own}");
         assert_eq!(Release::from_number(own.number()), own);
-        assert_eq!(Release::parse(&own.to_string()), Some(own));
         assert!(Release::OLDEST <= Release::PREVIOUS && Release::PREVIOUS < own);
     }
 

@@ -34,7 +34,7 @@ pub enum StandbyChange {
     /// Makes the cluster a standby. This record occurs only in checkpoints and never in the log,
     /// because a standby starts from a checkpoint with a copy of its source.
     Start,
-    /// What a standby of 0.6 has logged about its source. It has no effect.
+    /// What a standby of 0.5 or 0.6 has logged about its source. Only the ID has an effect.
     Report { cluster_id: u64, caught_up_ms: u64, progress: Progress, members: Vec<pb::Member> },
     /// Completes the takeover, and forgets the source.
     Promote,
@@ -44,7 +44,11 @@ impl Standby {
     pub fn apply(&mut self, change: &StandbyChange) {
         match change {
             StandbyChange::Start => self.is_active = true,
-            StandbyChange::Report { .. } => {}
+            // Those releases kept the report after a takeover.
+            StandbyChange::Report { .. } if !self.is_active => {}
+            StandbyChange::Report { cluster_id, .. } => {
+                Arc::make_mut(&mut self.source).identity.cluster_id = *cluster_id;
+            }
             StandbyChange::Promote => *self = Standby::default(),
         }
     }

@@ -9,6 +9,7 @@ use cored_config::{Config, UNUSABLE_DATA_VARIABLE};
 use cored_disk::convert::convert;
 use cored_disk::data_dir::DataDirectory;
 use cored_disk::disk_reserve::{self, DiskReserve, ReserveThread};
+use cored_disk::old_formats;
 use cored_net::tls::Server;
 
 use super::prepare::Prepared;
@@ -39,6 +40,8 @@ pub(super) enum DataOrigin {
     Restored,
     /// It was etcd's until this startup.
     Converted,
+    /// It had the formats of an earlier release until this startup.
+    Upgraded,
 }
 
 impl DataOrigin {
@@ -48,6 +51,7 @@ impl DataOrigin {
             DataOrigin::Existing => "existing",
             DataOrigin::Restored => "restored",
             DataOrigin::Converted => "converted from etcd",
+            DataOrigin::Upgraded => "converted from an earlier release",
         }
     }
 }
@@ -81,9 +85,12 @@ fn open_directory(config: &Config) -> Result<(DataDirectory, DataOrigin), Failur
     let unusable_data = std::env::var(UNUSABLE_DATA_VARIABLE).ok();
     let mut standby = None;
     let mut is_converted = false;
+    let mut is_upgraded = false;
     if unusable_data.is_none() {
+        is_upgraded = old_formats::convert_layout(config)?;
         is_converted = convert(config)?;
         cored_disk::staging::resume(config)?;
+        is_upgraded |= old_formats::convert_checkpoint(config)?;
         standby = standby::begin(config)?;
     }
     let applies =
@@ -97,6 +104,8 @@ fn open_directory(config: &Config) -> Result<(DataDirectory, DataOrigin), Failur
     mounts::watch(config, &data_dir).map_err(system("watch the data directory"))?;
     let origin = if is_converted {
         DataOrigin::Converted
+    } else if is_upgraded {
+        DataOrigin::Upgraded
     } else if !data_dir.has_data() {
         DataOrigin::New
     } else if data_dir.identity().logs.is_empty() {

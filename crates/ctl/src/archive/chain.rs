@@ -71,8 +71,8 @@ pub async fn list(bucket: &Bucket) -> Result<Vec<Chain<'_>>, Failure> {
     let mut chains: Vec<Chain<'_>> = chains.into_values().collect();
     chains.retain(|chain| !chain.changes.is_empty() || !chain.snapshots.is_empty());
     if has_old_files && chains.is_empty() {
-        let why = "it is an archive of 0.6 or earlier, or only a subdirectory of an archive. Restore \
-            an old archive with coredctl 0.6, and archive to a new directory or prefix";
+        let why = "it is only a subdirectory of an archive, or an archive of 0.6 or earlier. That can be \
+            restored, but not continued: archive to a new directory or prefix";
         return Err(Failure::Newer { path: bucket.url.clone().into(), why: why.into() });
     }
     chains.sort_by_key(|chain| chain.written);

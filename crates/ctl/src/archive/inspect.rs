@@ -9,6 +9,7 @@ use futures_util::{StreamExt as _, stream};
 
 use super::chain::{self, Chain, DOWNLOADS_MAX};
 use super::changes::{ChangeFile, Kind, Moment, Reference, show_time};
+use super::old_archive;
 use super::search;
 use super::target::RestoreTarget;
 use super::users::Users;
@@ -40,7 +41,10 @@ impl Inspect {
     pub async fn run(self, flags: &BucketFlags, out: &Printer) -> Outcome {
         let verifies = matches!(self, Inspect::Verify(_));
         let (Inspect::List(place) | Inspect::Verify(place)) = self;
-        let bucket = flags.archive(&place.path)?;
+        let (bucket, mut problems) = old_archive::open(flags, &place.path).await?;
+        if verifies && let Some(problem) = problems.pop() {
+            return Err(problem);
+        }
         let mut chains = chain::list(&bucket).await?;
         let name = place.incarnation.as_deref();
         let mut inspected = inspect(select(&bucket, &chains, name)?, verifies, out).await;

@@ -9,6 +9,7 @@
 //! - `upload`: stores those
 //! - `report`: tells the source how current the archive is
 //! - `target`: the revision or time to restore
+//! - `old_archive`: presents one of 0.6 or earlier as a chain
 //! - `search`: finds the objects for it
 //! - `restore_point`, `merge`, `users`: the leases, keys and users that they restore
 //! - `inspect`: `archive list` and `archive verify`
@@ -18,6 +19,7 @@ mod chain;
 mod changes;
 mod inspect;
 mod merge;
+mod old_archive;
 mod recorder;
 mod report;
 mod restore_point;
@@ -129,7 +131,7 @@ pub async fn find(
     flags: &BucketFlags,
     choice: Choice<'_>,
 ) -> Result<Found, Failure> {
-    let bucket = flags.archive(archive)?;
+    let (bucket, _) = old_archive::open(flags, archive).await?;
     let chains = chain::list(&bucket).await?;
     let [chain] = inspect::select(&bucket, &chains, choice.incarnation)? else {
         // The latest one may be an empty cluster that has taken the place of the lost one.

@@ -3,12 +3,12 @@
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use rustix::fs::Access;
 use tempfile::TempDir;
 
 use crate::failure::Failure;
+pub use crate::file::temporary_directory;
 
 const PREFIX: &str = "coredctl-cache-";
 
@@ -44,13 +44,6 @@ impl Cache {
 pub fn temporary_file() -> Result<File, Failure> {
     let directory = temporary_directory();
     tempfile::tempfile_in(&directory).map_err(Failure::file(&directory))
-}
-
-/// `$TMPDIR`, or else `/var/tmp`, because `/tmp` is often in memory.
-pub fn temporary_directory() -> PathBuf {
-    let on_disk = PathBuf::from("/var/tmp");
-    let is_usable = rustix::fs::access(&on_disk, Access::WRITE_OK).is_ok();
-    if is_usable && std::env::var_os("TMPDIR").is_none() { on_disk } else { std::env::temp_dir() }
 }
 
 fn remove_if_abandoned(entry: &fs::DirEntry) -> std::io::Result<()> {

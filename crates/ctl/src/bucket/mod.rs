@@ -4,11 +4,13 @@
 //! - this module: `s3://` URLs and paths, and transfers between files and objects
 //! - `cache`: temporary files
 //! - `encryption`: the age format
+//! - `overlay`: other objects in place of the stored ones
 //!
 //! Credentials, the region and the endpoint come from the `AWS_*` variables.
 
 mod cache;
 mod encryption;
+mod overlay;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -33,6 +35,7 @@ use crate::print::Outcome;
 use crate::progress::Progress;
 pub use cache::{Cache, temporary_directory, temporary_file};
 use encryption::{Key, Parts};
+pub use overlay::{Overlay, OverlayObject};
 
 /// The size of one request of a large transfer. S3 requires at least 5 MiB.
 pub const PART_BYTES: u64 = 8 << 20;
@@ -75,6 +78,7 @@ impl BucketFlags {
             store: Box::new(s3()?.with_bucket_name(name).build().map_err(invalid)?),
             url: url.trim_end_matches('/').to_owned(),
             directory: None,
+            overlay: None,
         }))
     }
 
@@ -92,6 +96,7 @@ impl BucketFlags {
             key: None,
             url: argument.to_string_lossy().trim_end_matches('/').to_owned(),
             directory: Some(argument.to_owned()),
+            overlay: None,
         })
     }
 
@@ -173,6 +178,8 @@ pub struct Bucket {
     /// Without a trailing slash.
     pub url: String,
     directory: Option<PathBuf>,
+    /// If set, `list` and `fetch` show these objects instead.
+    pub overlay: Option<Overlay>,
 }
 
 impl Bucket {
@@ -182,6 +189,9 @@ impl Bucket {
         &self,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<Vec<(String, SystemTime)>, Failure> {
+        if let Some(overlay) = &self.overlay {
+            return Ok(overlay.list());
+        }
         let top = self.store.list_with_delimiter(Some(&self.prefix)).await;
         let mut top = top.map_err(self.failure(""))?;
         for directory in &top.common_prefixes {
@@ -274,7 +284,18 @@ impl Bucket {
 
     /// Returns a file with the content of an object of any size, or `None` if there is no such object.
     /// Fails if the object is replaced meanwhile, or does not match the key.
-    pub async fn fetch(&self, name: &str) -> Result<Option<File>, Failure> {
+    pub async fn fetch<'a>(&'a self, mut name: &'a str) -> Result<Option<File>, Failure> {
+        match self.overlay.as_ref().map(|overlay| overlay.get(name)) {
+            None => {}
+            Some(Some(OverlayObject::Stored(stored))) => name = stored,
+            Some(Some(OverlayObject::File(path))) => {
+                return File::open(path).map(Some).map_err(Failure::file(path));
+            }
+            Some(Some(OverlayObject::Corrupt { url, why })) => {
+                return Err(Failure::corrupt(url, why));
+            }
+            Some(None) => return Ok(None),
+        }
         let url = self.url_of(name);
         let location = self.location(name);
         let mut progress = Progress::new(format!("Downloading {url}"));

@@ -84,6 +84,11 @@ impl Snapshot {
         if found != bytes {
             return Err(Error::Length { found, expected: bytes });
         }
+        Snapshot::of(manifest, file)
+    }
+
+    /// `file` has the blocks and segments of `manifest`, in any layout.
+    pub(crate) fn of(manifest: Manifest, file: Bytes) -> Result<Snapshot, Error> {
         let Manifest { control, at, compacted, contents, .. } = manifest;
         if contents.deltas.iter().any(|delta| delta.compacted > compacted) {
             return Err(Error::Impossible("a delta is compacted further than its checkpoint"));
@@ -101,11 +106,6 @@ impl Snapshot {
 
     pub fn checkpoint(&self) -> &Checkpoint {
         &self.checkpoint
-    }
-
-    /// The size of the backup, excluding its checksum.
-    pub fn bytes(&self) -> u64 {
-        self.file.len() as u64
     }
 
     /// Verifies all blocks, segments and values.

@@ -320,7 +320,7 @@ impl Checkpoints {
         Ok(Some(manifest))
     }
 
-    fn load(&self, manifest: Manifest) -> Result<StoredCheckpoint, Error> {
+    pub(crate) fn load(&self, manifest: Manifest) -> Result<StoredCheckpoint, Error> {
         let path = self.name(manifest.number, MANIFEST);
         let failed = |error| match error {
             ReadError::Corrupt(source) => Error::Index { path: path.clone(), source },
@@ -558,7 +558,7 @@ impl Checkpoints {
     }
 
     /// Writes the manifest and renames it into place. All its files must be durable.
-    fn publish(&self, manifest: &Manifest) -> Result<(), BuildError> {
+    pub(crate) fn publish(&self, manifest: &Manifest) -> Result<(), BuildError> {
         // Syncing a file has not made its name durable.
         self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;
         let new = self.name(manifest.number, NEW);

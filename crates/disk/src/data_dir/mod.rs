@@ -12,11 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cored_config::{Config, LANES_DEFAULT, MEMBER_DIR, Url};
-use cored_engine::checkpoint_format::last_version;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
-use cored_store::format_version::Release;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::disk::direct::FileLock;
 use cored_wal::disk::is_full;
@@ -69,7 +67,6 @@ impl DataDirectory {
         config: &Config,
         bootstrap: impl FnOnce() -> Result<(Members, Option<u16>), E>,
     ) -> Result<DataDirectory, E> {
-        check_release(config)?;
         check_complete(&config.member_dir())?;
         let (path, locks) = make(config)?;
         if let Some(identity) = read_identity(&OsFileSystem, &path)? {
@@ -260,60 +257,27 @@ pub fn random() -> u64 {
 
 /// Returns the path of the `member` directory, which need not exist.
 ///
-/// Fails with [`Error::OlderRelease`] for a format that is too old, including the layout of 0.1 and
-/// 0.2, which kept their files directly in the data directory. Fails with [`Error::NotOurs`] if
-/// `data_dir` is itself a `member` directory.
+/// Fails with [`Error::OlderRelease`] if the directory has not been given that layout yet, and with
+/// [`Error::NotOurs`] if `data_dir` is itself a `member` directory.
 pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
-    let member = data_dir.join(MEMBER_DIR);
-    if let Err(too_old @ Error::OlderRelease { .. }) = read_identity(&OsFileSystem, &member) {
-        return Err(too_old);
-    }
-    let is_ours = |text: Vec<u8>| text.starts_with(b"cored: member\n");
-    if member.join(SNAP).exists() || !fs::read(data_dir.join(IDENTITY)).is_ok_and(is_ours) {
-        return Ok(member);
-    }
     let path = data_dir.to_owned();
-    Err(if data_dir.join(DB).exists() {
-        Error::NotOurs { path, why: "it is the `member` subdirectory of one".into() }
+    if has_flat_layout(data_dir) {
+        Err(Error::OlderRelease { path, what: "the layout of cored 0.1 and 0.2".into() })
+    } else if has_identity_at_top(data_dir) {
+        Err(Error::NotOurs { path, why: "it is the `member` subdirectory of one".into() })
     } else {
-        Error::OlderRelease { path, what: "the layout of cored 0.1 and 0.2".into() }
-    })
+        Ok(path.join(MEMBER_DIR))
+    }
 }
 
-/// Fails with [`Error::OlderRelease`] if the directory's cluster version or checkpoint is older than
-/// those of [`Release::OLDEST`]. Changes nothing.
-///
-/// A cluster that has not logged a version yet is judged by the release that wrote the identity file.
-pub(crate) fn check_release(config: &Config) -> Result<(), Error> {
-    let path = member_dir(&config.data_dir)?;
-    let Some(identity) = read_identity(&OsFileSystem, &path)? else { return Ok(()) };
-    let text = fs::read_to_string(path.join(IDENTITY)).map_err(Error::directory(&path))?;
-    let writer = text.lines().find_map(|line| line.strip_prefix("release: "));
-    let writer = writer.and_then(Release::parse);
-    // A new member may stop while it applies an old part of the log, with the version of that time.
-    if writer > Some(Release::OLDEST) {
-        return Ok(());
-    }
-    let directory = path.join(checkpoints::DIRECTORY);
-    let numbers = checkpoints::published(&OsFileSystem, &directory);
-    let mut version = None;
-    if let Some(number) = numbers.map_err(Error::directory(&directory))?.last() {
-        let file = checkpoints::manifest_file(&directory, *number);
-        match checkpoints::read_manifest(&OsFileSystem, &file) {
-            Ok(manifest) => version = last_version(&manifest.control),
-            Err(too_old @ Error::OlderRelease { .. }) => return Err(too_old),
-            // Startup reports a corrupt manifest, with advice.
-            Err(_) => return Ok(()),
-        }
-    }
-    if !version.unwrap_or_default().release.is_supported() && !identity.logs.is_empty() {
-        version = logs::cluster_version(&identity, &config.wal_dir)?.or(version);
-    }
-    let found = version.unwrap_or_default().release;
-    if found.is_supported() || version.is_none() && writer == Some(Release::OLDEST) {
-        return Ok(());
-    }
-    Err(Error::OlderRelease { path, what: format!("the cluster version {found}") })
+/// Whether the member's files are directly in the data directory, as in 0.1 and 0.2.
+pub(crate) fn has_flat_layout(data_dir: &Path) -> bool {
+    has_identity_at_top(data_dir) && !data_dir.join(DB).exists()
+}
+
+fn has_identity_at_top(data_dir: &Path) -> bool {
+    !data_dir.join(MEMBER_DIR).join(SNAP).exists()
+        && fs::read(data_dir.join(IDENTITY)).is_ok_and(|text| text.starts_with(b"cored: member\n"))
 }
 
 /// Fails if `member` was meant to get data that it does not have, because it would start empty.

@@ -162,18 +162,6 @@ fn an_interrupted_first_startup_starts_over() {
 }
 
 #[test]
-fn an_older_format_is_rejected_before_anything_is_written() {
-    let directory = temporary();
-    let member = directory.path().join(MEMBER_DIR);
-    fs::create_dir(&member).expect("made");
-    fs::write(member.join(IDENTITY), "cored: member\nformat: 4\n").expect("written");
-    let failure = open(directory.path(), &[]).expect_err("too old");
-    let text = failure.to_string();
-    assert!(text.contains("Upgrade one release at a time"), "{text}");
-    assert_eq!((failure.code(), fs::read_dir(&member).expect("it exists").count()), (16, 1));
-}
-
-#[test]
 fn a_newer_format_is_reported() {
     let directory = temporary();
     let text = "cored: member\nformat: 9\nunheard: of\n";
@@ -207,9 +195,7 @@ fn a_corrupt_identity_file_is_never_accepted() {
                     fs::write(&path, &good).expect("written");
                     assert_eq!(Some(found), read_identity(&OsFileSystem, &member).expect("good"));
                 }
-                Err(
-                    Error::NotOurs { .. } | Error::NewerFormat { .. } | Error::OlderRelease { .. },
-                ) => {}
+                Err(Error::NotOurs { .. } | Error::NewerFormat { .. }) => {}
                 Err(other) => panic!("byte {at}: {other}"),
             }
         }

@@ -30,9 +30,6 @@ mod startup;
 use std::path::Path;
 
 use cored_config::Config;
-use cored_engine::checkpoint_format::last_version;
-use cored_engine::lane::LogRecord;
-use cored_store::format_version::ClusterVersion;
 use cored_wal::Options;
 use cored_wal::disk::direct::IoBackend;
 
@@ -92,25 +89,6 @@ pub fn verify(identity: &Identity, path: &Path) -> Result<(u64, u64), Error> {
         bytes += read.bytes;
     }
     Ok((records, bytes))
-}
-
-/// The last cluster version in the logs in `path`, committed or not. Modifies nothing.
-pub(crate) fn cluster_version(
-    identity: &Identity,
-    path: &Path,
-) -> Result<Option<ClusterVersion>, Error> {
-    // The first log has lane 0, and thus the control records.
-    let Some(log) = identity.logs.clone().next() else { return Ok(None) };
-    let directory = WalDirectory::open(path, IoBackend::Threads)?;
-    startup::check_generation(&directory, identity)?;
-    let mut last = None;
-    let read = directory.verify(log, identity.owner(), |record| {
-        if let Ok(record) = LogRecord::decode(record.kind, record.payload) {
-            last = last_version(&record.body).or(last);
-        }
-    });
-    read.map_err(|source| Error::Log { log, source })?;
-    Ok(last)
 }
 
 /// A random value that is mixed into the checksums of new segments, so that a client cannot write a

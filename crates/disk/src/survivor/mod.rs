@@ -16,6 +16,7 @@ use super::checkpoints::Checkpoints;
 use super::data_dir::{self, DataDirectory, Identity};
 use super::file_system::OsFileSystem;
 use super::logs::{Logs, WalDirectory};
+use super::old_formats;
 use crate::Error;
 use crate::owner::OwnerGuard;
 
@@ -37,8 +38,9 @@ impl Survivor {
     /// Opens `config.data_dir`, with its logs in `config.wal_dir`. Fails with [`Error::Locked`] if
     /// its member is running, and otherwise as startup would.
     pub fn open(mut config: Config) -> Result<Survivor, Error> {
-        crate::data_dir::check_release(&config)?;
         let _owner = OwnerGuard::new(&config.data_dir, &config.wal_dir);
+        old_formats::convert_layout(&config)?;
+        old_formats::convert_checkpoint(&config)?;
         let mut data_dir = DataDirectory::existing(&config.data_dir)?;
         // Another number of cores would rewrite the logs.
         config.cores = data_dir.identity().logs.len().max(1) as u16;

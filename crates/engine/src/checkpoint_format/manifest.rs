@@ -120,11 +120,8 @@ pub enum ManifestError {
     Foreign,
     #[error("format {found} is newer than this release supports (up to {latest})", latest = Manifest::VERSION)]
     Newer { found: u32 },
-    #[error(
-        "format {found} is older than this release supports. Restore it with coredctl 0.6 if it is a \
-         backup, start cored 0.6 on the data, and run `coredctl defrag`. Then upgrade one release at \
-         a time. See docs/operations/upgrades.md"
-    )]
+    /// The checksum is right. `cored_disk` converts such a manifest.
+    #[error("format {found} is that of cored 0.4 or earlier")]
     Older { found: u32 },
     /// The checksum or the length is wrong.
     #[error("it is corrupt: {0}")]
@@ -258,7 +255,7 @@ impl Manifest {
 }
 
 /// The last cluster version in these redo records.
-pub fn last_version(records: &[u8]) -> Option<ClusterVersion> {
+fn last_version(records: &[u8]) -> Option<ClusterVersion> {
     let mut reader = Reader::new(records);
     let mut last = None;
     while let Ok(Some(record)) = reader.record() {

@@ -10,5 +10,5 @@ mod snapshot;
 mod tests;
 
 pub use coding::DecodeError;
-pub use manifest::{Manifest, ManifestError, last_version};
+pub use manifest::{Manifest, ManifestError};
 pub use snapshot::{ALIGN_BYTES, HEAD_BYTES, Snapshot};

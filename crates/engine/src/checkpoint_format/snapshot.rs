@@ -88,6 +88,11 @@ impl Snapshot {
         Ok(read_head(head)?.manifest_bytes)
     }
 
+    /// Given the first [`HEAD_BYTES`], returns the size of the whole stream, without the SHA-256.
+    pub fn stream_bytes(head: &[u8]) -> Result<u64, ManifestError> {
+        Ok(read_head(head)?.stream_bytes)
+    }
+
     /// Decodes the start of a stream. `bytes` must include the whole manifest.
     pub fn decode(bytes: &[u8]) -> Result<Snapshot, ManifestError> {
         let head = read_head(bytes)?;

@@ -1,8 +1,7 @@
 //! Encodes changes of the standby's state.
 //!
-//! Releases before 0.6 could log them as an alarm or a member record of member 0. A member has
-//! those records until its next checkpoint, whichever release it runs meanwhile. Only this module
-//! decodes them.
+//! Releases before 0.6 could log them as an alarm or a member record of member 0. Members that start
+//! on such logs send those entries to each other unchanged, so this module still decodes them.
 
 use super::Control;
 use crate::standby::{Progress, SourceRecord, StandbyChange};

@@ -115,6 +115,10 @@ fn next(current: ClusterVersion, releases: &[Release]) -> Option<ClusterVersion>
         Downgrade::No if lowest > current.release => {
             Some(ClusterVersion { release: lowest, ..ClusterVersion::default() })
         }
+        // The cluster was stopped during a downgrade, to a release that can no longer join it.
+        _ if current.release < Release::PREVIOUS && lowest > Release::PREVIOUS => {
+            Some(ClusterVersion { release: lowest, ..ClusterVersion::default() })
+        }
         Downgrade::Begun => Some(ClusterVersion { downgrade: Downgrade::Written, ..current }),
         Downgrade::Written if highest <= current.release => {
             Some(ClusterVersion { downgrade: Downgrade::No, ..current })
@@ -147,5 +151,8 @@ mod tests {
         assert_eq!(steps(began, &[new, new, new]), [written]);
         assert_eq!(steps(written, &[new, old, old]), []);
         assert_eq!(steps(written, &[old, old, old]), [version(old, Downgrade::No)]);
+        // That downgrade ends if the members are started with a much later release.
+        assert_eq!(steps(written, &[Release::OWN, Release::PREVIOUS]), []);
+        assert_eq!(steps(written, &[Release::OWN; 2]), [version(Release::OWN, Downgrade::No)]);
     }
 }

@@ -22,7 +22,7 @@
 //! - Writing those blocks would free a quarter of them, after a compaction.
 //! - There are `DELTAS_MAX` deltas, the files are being defragmented, or further deltas would take
 //!   the disk space that deleting and compacting need.
-//! - A file of the index is corrupt, a build has failed halfway, or the cluster version is 0.7.
+//! - A file of the index is corrupt, a build has failed halfway, or the cluster version is below 0.8.
 //!
 //! In the first three cases, the changed blocks may not fit on the disk. If there are deltas already,
 //! the build then writes another one, up to twice `DELTAS_MAX`, so that deleting and compacting still

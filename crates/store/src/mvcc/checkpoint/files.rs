@@ -113,8 +113,8 @@ impl SegmentId {
 pub struct SegmentRef {
     /// The number by which blocks refer to the segment. It is local to this member.
     pub number: u32,
-    /// `None` if the segment dates from release 0.4, which recorded no IDs. The checkpoints and backups
-    /// of 0.7 can still have such a segment. It never counts as a copy of another member's segment.
+    /// `None` if the segment dates from release 0.4, which recorded no IDs. Later checkpoints keep such a
+    /// segment until it is cleaned. It never counts as a copy of another member's segment.
     /// Its values are verified only by their CRC, because checking a tag requires the ID.
     pub id: Option<SegmentId>,
     /// The number of the checkpoint that wrote it.
