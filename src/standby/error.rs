@@ -20,6 +20,8 @@ pub enum Error {
     OwnSnapshot(#[from] native::Error),
     #[error(transparent)]
     Disk(#[from] cored_disk::Error),
+    #[error("the source's snapshot: {0}; --drop-unsupported-data copies the rest")]
+    Unsupported(String),
     #[error("the source has compacted the revision of its snapshot")]
     Compacted,
     #[error("the source's snapshot has an invalid checksum")]

@@ -95,6 +95,8 @@ pub struct Config {
     /// `--membership auto`.
     pub has_auto_membership: bool,
     pub leader_priority: u64,
+    /// Whether a conversion of etcd data may omit what cored cannot store.
+    pub drops_unsupported_data: bool,
     /// Removes all other members at startup.
     pub force_new_cluster: bool,
     pub cluster_token: String,

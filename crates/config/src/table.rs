@@ -520,6 +520,12 @@ const FLAGS: &[Flag] = &[
          the cgroup's CPU quota (rounded down), the lanes, and one per 64 MiB of memory. Threads are\n\
          pinned only if there is one for each CPU and no lower quota.",
     ),
+    own(
+        "drop-unsupported-data",
+        "false",
+        Form::Bool,
+        "Convert or copy an etcd's data even if some of it is lost, such as the keys of the v2 API.",
+    ),
     own("min-shards", "1", Form::Count, "Minimum shards with keys, up to --cores and --lanes."),
     own(
         "membership",

@@ -169,6 +169,7 @@ pub(super) fn config(
         joins: values.text("initial-cluster-state") == "existing",
         has_auto_membership: has_auto_membership(values)?,
         leader_priority: values.count("leader-priority"),
+        drops_unsupported_data: values.boolean("drop-unsupported-data"),
         force_new_cluster: values.boolean("force-new-cluster"),
         cluster_token: values.text("initial-cluster-token").to_owned(),
         max_request_bytes,

@@ -43,6 +43,9 @@ pub struct Options {
     /// Mark everything up to the increased revision as compacted. Required with --bump-revision.
     #[arg(long)]
     pub mark_compacted: bool,
+    /// Restore a backup of etcd even if cored cannot store all of its data.
+    #[arg(long)]
+    pub drop_unsupported_data: bool,
     /// Do not restore users and roles.
     #[arg(long)]
     pub without_auth: bool,
@@ -94,6 +97,12 @@ pub fn restore(
     match file.kind {
         Kind::Etcd => {
             let snapshot = file.etcd()?;
+            if !options.drop_unsupported_data
+                && let Some(what) = snapshot.unsupported().map_err(Failure::etcd(&file.path))?
+            {
+                let text = format!("{what}; --drop-unsupported-data restores the rest");
+                return Err(Failure::Rejected(format!("{}: {text}", file.path.display())));
+            }
             let backup = changed(snapshot.backup.clone(), file, point, &later, options)?;
             make(config, initial(&backup), |blocks| {
                 build(MergedKeys::of_etcd(file, &snapshot, later)?, &backup, config, blocks)

@@ -71,6 +71,37 @@ impl EtcdDirectory {
         &self.db
     }
 
+    /// Fails with [`Error::Unsupported`] if the conversion would drop data, unless the flags allow that.
+    pub(super) fn check_supported(
+        &self,
+        snapshot: &Snapshot<'_>,
+        config: &Config,
+    ) -> Result<(), Error> {
+        let corrupt = |error| rejected(config, format!("{DB}: {error}"));
+        let mut found = Vec::from_iter(snapshot.unsupported().map_err(corrupt)?);
+        match wal::v2_keys(&self.segments, &config.member_dir().join(SNAP)) {
+            Some(keys) => found.extend(keys.describe()),
+            // etcd 3.6, which introduced this version, does not start with such keys.
+            None if snapshot.version.is_some() => {}
+            None => {
+                let why =
+                    "its Raft snapshot or its WAL is incomplete, and may hide data of the v2 API";
+                found.push(why.to_owned());
+            }
+        }
+        if found.is_empty() {
+            return Ok(());
+        }
+        let what = found.join(", and ");
+        if !config.drops_unsupported_data {
+            return Err(Error::Unsupported { path: config.data_dir.clone(), what });
+        }
+        tracing::warn!(
+            "--drop-unsupported-data: etcd's directory is not converted in full: {what}"
+        );
+        Ok(())
+    }
+
     /// Returns the membership of the converted cluster, and the entry after which its log continues.
     /// `snapshot` must have been read from [`EtcdDirectory::db`]. All IDs are etcd's, except the cluster
     /// ID of a restored cluster. Fails with [`Error::Etcd`] if the database may be missing data.

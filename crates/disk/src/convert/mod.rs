@@ -14,6 +14,7 @@
 mod etcd_directory;
 #[cfg(test)]
 mod tests;
+mod v2;
 mod wal;
 
 use std::fs::{self, File};
@@ -39,8 +40,9 @@ const ORIGINAL: &str = "etcd-original";
 /// it has done either.
 ///
 /// # Errors
-/// - [`Error::Etcd`] if the etcd data cannot be converted, [`Error::Locked`] while etcd is
-///   using it, [`Error::IndexMemory`] or [`Error::OlderRelease`]. Nothing has changed in these cases.
+/// - [`Error::Etcd`] if the etcd data cannot be converted, [`Error::Unsupported`] if a part of it
+///   would be lost, [`Error::Locked`] while etcd is using it,
+///   [`Error::IndexMemory`] or [`Error::OlderRelease`]. Nothing has changed in these cases.
 /// - [`Error::Directory`]. The next call resumes the conversion.
 pub fn convert(config: &Config) -> Result<bool, Error> {
     let member = data_dir::member_dir(&config.data_dir)?;
@@ -67,6 +69,7 @@ pub fn convert(config: &Config) -> Result<bool, Error> {
 fn stage(config: &Config, etcd: &EtcdDirectory) -> Result<(), Error> {
     let corrupt = |error| rejected(config, format!("{DB}: {error}"));
     let snapshot = Snapshot::open(etcd.db()).map_err(corrupt)?;
+    etcd.check_supported(&snapshot, config)?;
     let (members, last) = etcd.members(&snapshot, config)?;
     let member = config.member_dir();
     let backup = &snapshot.backup;

@@ -162,6 +162,23 @@ fn a_database_that_may_lack_data_is_left_alone() {
 }
 
 #[test]
+fn keys_of_the_v2_api_are_dropped_only_on_request() {
+    for name in ["v2-wal", "v2-snap"] {
+        let mut fixture = Fixture::new(name, "3.4");
+        fixture.assert_rejected(15, r#"v2 API, such as "/kept" (keys: 1)"#);
+        fixture.config.drops_unsupported_data = true;
+        assert!(convert(&fixture.config).expect(name));
+    }
+    assert!(convert(&Fixture::new("v2-deleted", "3.4").config).expect("none is left"));
+
+    let fixture = Fixture::new("v2-snap", "3.4");
+    let snap = fixture.config.member_dir().join(SNAP);
+    let latest = names(&snap).expect("readable").into_iter().rfind(|it| it.ends_with(".snap"));
+    fs::write(snap.join(latest.expect("a snapshot")), "corrupt").expect("written");
+    fixture.assert_rejected(15, "may hide data of the v2 API");
+}
+
+#[test]
 fn an_incomplete_or_mixed_directory_is_left_alone() {
     let rejected = |reason, change: fn(&mut Fixture) -> io::Result<()>| {
         let mut fixture = Fixture::new("stopped", "3.7");

@@ -18,6 +18,7 @@ use cored_proto::etcdserverpb as pb;
 use nix::fcntl::{FcntlArg, fcntl};
 use prost::Message;
 
+use super::v2::{V2Keys, V2Request};
 use crate::backup::etcd::parse_member;
 
 /// An exclusive lock on a whole file.
@@ -45,6 +46,8 @@ pub(super) struct Log {
     initial_members: Vec<pb::Member>,
     /// The IDs that any membership change names.
     changed_members: Vec<u64>,
+    /// The requests of the v2 API after the consistent index, with the index of each.
+    v2_requests: Vec<(u64, V2Request)>,
 }
 
 /// Lists the etcd WAL segments in a directory, oldest first.
@@ -116,19 +119,32 @@ pub(super) fn read(segments: &[Segment], applied: u64) -> io::Result<Log> {
 /// Returns IDs that include those of all members of the Raft group: the members in the latest Raft
 /// snapshot in `snap`, and those named since. `None` if the files do not tell.
 pub(super) fn possible_members(segments: &[Segment], snap: &Path) -> Option<Vec<u64>> {
-    let names = super::names(snap).ok()?;
-    let metadata = match names.iter().rfind(|name| name.ends_with(".snap")) {
-        Some(name) => {
-            let file = SnapshotFile::decode(&fs::read(snap.join(name)).ok()?[..]).ok()?;
-            if crc32c::crc32c(&file.data) != file.crc {
-                return None;
-            }
-            RaftSnapshot::decode(file.data).ok()?.metadata?
-        }
-        None => SnapshotMetadata::default(),
-    };
+    let metadata = latest_snapshot(snap)?.metadata.unwrap_or_default();
     let ConfState { voters, learners } = metadata.members.unwrap_or_default();
     Some([voters, learners, read(segments, metadata.index).ok()?.changed_members].concat())
+}
+
+/// Returns the keys of the v2 API, or `None` if the files do not tell.
+pub(super) fn v2_keys(segments: &[Segment], snap: &Path) -> Option<V2Keys> {
+    let RaftSnapshot { store, metadata } = latest_snapshot(snap)?;
+    let mut keys = V2Keys::of_snapshot(&store)?;
+    for (_, request) in read(segments, metadata.unwrap_or_default().index).ok()?.v2_requests {
+        keys.apply(request);
+    }
+    Some(keys)
+}
+
+/// An empty snapshot if `snap` has none, and `None` if the latest one is corrupt.
+fn latest_snapshot(snap: &Path) -> Option<RaftSnapshot> {
+    let names = super::names(snap).ok()?;
+    let Some(name) = names.iter().rfind(|name| name.ends_with(".snap")) else {
+        return Some(RaftSnapshot::default());
+    };
+    let file = SnapshotFile::decode(&fs::read(snap.join(name)).ok()?[..]).ok()?;
+    if crc32c::crc32c(&file.data) != file.crc {
+        return None;
+    }
+    RaftSnapshot::decode(file.data).ok().filter(|snapshot| snapshot.metadata.is_some())
 }
 
 fn is_zeros(bytes: &[u8]) -> bool {
@@ -197,13 +213,18 @@ impl Log {
         if self.first_unapplied.is_some_and(|first| first >= entry.index) {
             self.first_unapplied = None;
         }
+        while self.v2_requests.pop_if(|(index, _)| *index >= entry.index).is_some() {}
         // etcd 3.4 saves its consistent index only when it writes data, so even after a clean
         // shutdown the WAL may have later entries that change nothing.
         let has_no_effect = if entry.kind == NORMAL {
-            let is_internal = |it: V2Request| {
-                it.method == "QGET" || it.method == "PUT" && it.path.starts_with("/0/")
-            };
-            entry.data.is_empty() || V2Request::decode(entry.data).is_ok_and(is_internal)
+            let is_empty = entry.data.is_empty();
+            // A request of the v3 API fails to decode as this, or has no method.
+            let request = V2Request::decode(entry.data).ok().filter(V2Request::has_method);
+            let is_internal = request.as_ref().is_some_and(V2Request::is_internal);
+            if entry.index > applied && !is_internal {
+                self.v2_requests.extend(request.map(|request| (entry.index, request)));
+            }
+            is_empty || is_internal
         } else {
             let change = ConfChange::decode(entry.data).ok()?;
             self.changed_members.push(change.node);
@@ -272,6 +293,8 @@ struct SnapshotFile {
 /// `raftpb.Snapshot`
 #[derive(Message)]
 struct RaftSnapshot {
+    #[prost(bytes = "bytes", tag = "1")]
+    store: Bytes,
     #[prost(message, optional, tag = "2")]
     metadata: Option<SnapshotMetadata>,
 }
@@ -323,14 +346,4 @@ struct ConfChange {
     node: u64,
     #[prost(bytes = "bytes", tag = "4")]
     context: Bytes,
-}
-
-/// `etcdserverpb.Request` of the v2 API. etcd 3.4 logs a `QGET` for `/health`, and a `PUT` below
-/// `/0/` for its client URLs and its version.
-#[derive(Message)]
-struct V2Request {
-    #[prost(string, tag = "2")]
-    method: String,
-    #[prost(string, tag = "3")]
-    path: String,
 }

@@ -59,6 +59,22 @@ use super::key_value;
 const STORAGE_VERSION: &str = "3.6.0";
 const EXTRA_BUCKET: &str = "cored";
 
+/// The buckets above, and the latest storage version whose contents are known.
+const BUCKETS: [&str; 11] = [
+    "key",
+    "meta",
+    "lease",
+    "alarm",
+    "auth",
+    "authUsers",
+    "authRoles",
+    "members",
+    "members_removed",
+    "cluster",
+    EXTRA_BUCKET,
+];
+const STORAGE_VERSION_MAX: [u64; 2] = [3, 7];
+
 /// An error reading an etcd snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -135,6 +151,25 @@ impl<'a> Snapshot<'a> {
     /// Sorts all versions by key. Needs memory for the keys, plus 24 bytes per version.
     pub fn by_key(&self) -> Result<ByKey<'a>, Error> {
         ByKey::new(self)
+    }
+
+    /// Describes what the file has, or may have, that a conversion would drop.
+    pub fn unsupported(&self) -> Result<Option<String>, Error> {
+        if let Some(version) = &self.version {
+            let numbers = version.split('.').take(2).map(|it| it.parse().unwrap_or(u64::MAX));
+            if numbers.gt(STORAGE_VERSION_MAX) {
+                return Ok(Some(format!("it has the unknown storage version {version:?}")));
+            }
+        }
+        for bucket in self.database.root().entries() {
+            let bucket = bucket?;
+            let is_known = BUCKETS.iter().any(|name| name.as_bytes() == bucket.key);
+            if !is_known && bucket.bucket(&self.database)?.entries().next().is_some() {
+                let name = bucket.key.escape_ascii();
+                return Ok(Some(format!("it has data in the unknown bucket \"{name}\"")));
+            }
+        }
+        Ok(None)
     }
 
     /// Validates every page and every key version.

@@ -34,6 +34,23 @@ fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
 }
 
 #[test]
+fn what_a_conversion_would_drop_is_reported() {
+    let unsupported = |from: &[u8], to: &[u8]| {
+        let mut bytes = of_etcd().to_vec();
+        for at in 0..bytes.len() {
+            if bytes[at..].starts_with(from) {
+                bytes[at..at + to.len()].copy_from_slice(to);
+            }
+        }
+        Snapshot::open(&bytes).and_then(|it| it.unsupported()).expect("valid")
+    };
+    assert_eq!(unsupported(b"key", b"key"), None);
+    let found = unsupported(b"authUsers", b"authUsurp").expect("a bucket");
+    assert!(found.contains("unknown bucket \"authUsurp\""), "{found}");
+    assert!(unsupported(b"3.7.0", b"3.9.0").is_some_and(|it| it.contains("storage version")));
+}
+
+#[test]
 fn etcd_alarms_never_become_internal_alarms() {
     let mut snapshot = Snapshot::open(of_etcd()).expect("valid");
     // The writer omits internal alarms, so patch the alarm type in the file.
