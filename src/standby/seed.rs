@@ -53,7 +53,9 @@ pub(crate) fn copy(config: &Config, client: &Client) -> Result<(), Error> {
             create_data_dir(config, snapshot.backup.clone(), source, is_readable, fill)
         } else {
             let snapshot = etcd::Snapshot::open(&file)?;
-            if let Some(what) = snapshot.unsupported()?.filter(|_| !config.drops_unsupported_data) {
+            if !config.drops_unsupported_data
+                && let Some(what) = snapshot.unsupported()?
+            {
                 return Err(Error::Unsupported(what));
             }
             let fill = |blocks: &mut Blocks| Ok(snapshot.by_key()?.build(blocks)?);

@@ -191,6 +191,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_old_report_names_the_source_only_of_a_standby() {
+        let progress = Progress::Replicating;
+        let report =
+            StandbyChange::Report { cluster_id: 7, caught_up_ms: 1, progress, members: vec![] };
+        let mut standby = Standby::default();
+        standby.apply(&report);
+        assert_eq!(standby, Standby::default());
+        standby.apply(&StandbyChange::Start);
+        standby.apply(&report);
+        assert_eq!(standby.source.identity.cluster_id, 7);
+    }
+
+    #[test]
     fn silence_of_the_leader_stalls_a_standby() {
         let record = SourceRecord { caught_up_ms: 1000, ..SourceRecord::default() };
         assert_eq!(record.state(true, 2000), State::Replicating);

@@ -185,8 +185,14 @@ fn read_identity(path: &Path) -> Result<Identity, Error> {
         ("logs", Some(count)) => Some(format!("0..{count}")),
         (_, value) => value,
     };
-    let why = "its identity is corrupt".to_owned();
-    identity::decode(&text, line).ok_or(Error::NotOurs { path: path.to_owned(), why })
+    let why = match identity::decode(&text, line) {
+        Some(found) if matches!(line("format").as_deref(), Some("1" | "2" | "3")) => {
+            return Ok(found);
+        }
+        Some(_) => "its identity has a format that no release writes there",
+        None => "its identity is corrupt",
+    };
+    Err(Error::NotOurs { path: path.to_owned(), why: why.to_owned() })
 }
 
 fn read_manifest(directory: &Path, identity: &Identity) -> Result<Manifest, Error> {

@@ -169,7 +169,10 @@ impl Converter {
     /// Writes the events that precede the next record, which has the time `next_ms` unless the run ends.
     fn write_events(&mut self, next_ms: Option<i64>, ends_revision: bool) {
         let revision = self.run().at.revision;
-        let time_ms = next_ms.filter(|_| !ends_revision).unwrap_or(END_OF_REVISION);
+        let time_ms = match next_ms {
+            Some(next_ms) if !ends_revision => next_ms,
+            _ => END_OF_REVISION,
+        };
         let until = Moment { revision, time_ms };
         while let Some((at, event)) = self.events.pop_front_if(|(at, _)| *at <= until) {
             let now_ms = self.run().at.time_ms;
