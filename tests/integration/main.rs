@@ -42,6 +42,7 @@ mod maintenance;
 mod memory_soak;
 mod moving_streams;
 mod network;
+mod old_cluster;
 mod old_data;
 mod parked_calls;
 mod peer_diagnosis;

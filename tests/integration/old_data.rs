@@ -155,6 +155,30 @@ fn an_old_data_directory_is_recovered() {
 }
 
 #[test]
+fn a_member_of_a_cluster_of_0_2_continues_only_if_it_is_forced() {
+    if common::skips_other_server() {
+        return;
+    }
+    // The fixture is a single member, so its identity gets a peer.
+    let place = unpack(2);
+    let member =
+        |id, port| json!({"id": id, "name": id, "peer_urls": [format!("http://127.0.0.1:{port}")]});
+    let members = json!([member("1", common::free_port()), member("8e9e05c52164694d", place.peer)]);
+    let path = place.data().join("identity");
+    let text = fs::read_to_string(&path).expect("readable");
+    let text = format!("{}members: {members}\n", text.split_once("check: ").expect("a checksum").0);
+    let check_line = format!("check: {:08x}\n", crc32c::crc32c(text.as_bytes()));
+    fs::write(&path, text + &check_line).expect("written");
+
+    let (status, output) = Process::spawn(&mut place.command()).end();
+    assert!(status.code() == Some(16) && output.contains("and revision 16."), "{output}");
+    assert!(path.exists());
+    let mut server = Server::start_in(place, |command| _ = command.arg("--force-new-cluster"));
+    server.crash();
+    assert_eq!(keys(&server, 0), NOW);
+}
+
+#[test]
 fn the_data_directory_of_the_first_release_with_deltas_has_one() {
     assert_eq!(unpack(8).deltas(), Some(1));
 }

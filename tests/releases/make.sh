@@ -4,7 +4,8 @@
 #   tests/releases/make.sh target/release/cored     # writes tests/releases/VERSION.{tar,snap}.gz, some KiB
 #
 # The directory contains versions before and after a checkpoint, two compactions, leases and an alarm. Its member was
-# killed. The checkpoint has a delta, and the backup has the state of the checkpoint.
+# killed. The checkpoint has a delta, and the backup has the state of the checkpoint. cluster.sh adds a cluster with
+# users, and its archive.
 set -euo pipefail
 SERVER=$(realpath "${1:?usage: make.sh CORED}")
 cd "$(dirname "$0")"
@@ -56,3 +57,4 @@ rm -f "$DIR"/old.etcd/member/{reserve,lock}
 cp -r --sparse=always "$DIR/old.etcd" "$DIR/sparse"
 tar --sparse --owner=0 --group=0 -C "$DIR" --transform s/^sparse/old.etcd/ -czf "$VERSION.tar.gz" sparse
 ls -l "$VERSION.tar.gz"
+./cluster.sh "$SERVER"
