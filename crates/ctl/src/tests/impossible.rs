@@ -129,8 +129,10 @@ fn is_accepted(bytes: &[u8]) -> bool {
     let data_dir = directory.path().join("data");
     fs::write(&path, bytes).expect("written");
     let verified = status(&path);
-    let restored = BackupFile::open(&path)
-        .and_then(|file| restore(&file, &flags(&data_dir), &Options::default()));
+    // A bucket with a mutated name is valid, but needs this flag.
+    let options = Options { drop_unsupported_data: true, ..Options::default() };
+    let restored =
+        BackupFile::open(&path).and_then(|file| restore(&file, &flags(&data_dir), &options));
     match restored {
         Ok(_) => use_store(&data_dir),
         Err(error) => {
