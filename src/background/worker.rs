@@ -287,6 +287,7 @@ fn try_copy(
 ) -> bool {
     if matches!(purpose, Purpose::CatchUp { .. }) {
         let cause = format!("{} is far behind, and copies a checkpoint", of_member().member());
+        reserve.shrink();
         of_member().update(Reporter::Copies, [Finding::about(Kind::CatchingUp, "copy", cause)]);
     }
     let copied = copy_within(checkpoints, peers, purpose, route, loan.bytes_max());
@@ -317,6 +318,7 @@ fn run(
     reserve: &DiskReserve,
     began: Instant,
 ) -> BuildResult {
+    reserve.before_build();
     let built = match checkpoints.build(build) {
         // The disk is full. Release the reserve and retry.
         Err(error) if error.is_full() && reserve.release() => checkpoints.build(build),

@@ -466,6 +466,33 @@ fn writes_resume_on_a_small_disk_full_of_keys_after_one_deletion() {
 
 #[test]
 #[ignore = "needs root and loop devices"]
+fn all_keys_can_be_deleted_on_a_disk_that_others_have_filled() {
+    let disk = Disk::of(400 << 20);
+    let directory = tempfile::tempdir_in(&disk.at).expect("a directory");
+    let server = Server::start_in(ServerSetup::in_directory(directory), |_| ());
+    // Logging their deletion takes 50 MB, which is more than the fixed part of the reserve.
+    let batches = 250;
+    (0..batches).for_each(|batch| assert_eq!(put_long_keys(&server, batch).0, 200));
+    // The disk is measured after a checkpoint, and before the next one.
+    for key in ["first", "second"] {
+        server.put(key, "v");
+        call(&server, "/v3/maintenance/defragment", &json!({}));
+    }
+    let reserve_bytes = || fs::metadata(reserve(&server)).expect("a reserve").len();
+    wait_until("the reserve has room for the deletion", || reserve_bytes() > 100 << 20);
+    disk.fill();
+    for tenth in 0..10 {
+        let range = json!({"key": b64(format!("{tenth}0")), "range_end": b64(format!("{tenth}:"))});
+        let response = call(&server, "/v3/kv/deleterange", &range);
+        assert_eq!(number(&response["deleted"]), (batches * PREFIXES / 10) as i64);
+        call(&server, "/v3/kv/compaction", &json!({"revision": response["header"]["revision"]}));
+    }
+    wait_until("the alarm is cleared", || !is_raised(&server));
+    server.put("back", "v");
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
 fn writes_resume_on_a_small_disk_once_a_backup_has_released_its_files() {
     let disk = Disk::of(192 << 20);
     let directory = tempfile::tempdir_in(&disk.at).expect("a directory");

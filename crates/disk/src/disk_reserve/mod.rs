@@ -5,9 +5,14 @@
 //! core 0 reports the full disk to the engine. Once there is enough free space the file is
 //! recreated, and the disk no longer counts as full.
 //!
-//! Its size is fixed: one segment for each log, plus `--checkpoint-wal-bytes` (at most 256 MiB) for
+//! Its *fixed part* is one segment for each log, plus `--checkpoint-wal-bytes` (at most 256 MiB) for
 //! the next checkpoint. The module `space` limits that on a small file system, and decides
 //! whether it is full.
+//!
+//! Deleting the keys of a large index takes more space than that, and a disk without such room counts
+//! as full. That stops the member's own writes in time, but not another program's. So the file also
+//! holds that room, as its *recovery part*. The member gives this part up if a build or a copy may need
+//! the space, without counting the disk as full, and takes it again after each checkpoint.
 //!
 //! Only a measurement makes the disk full. What the keys since the latest checkpoint will need is an
 //! estimate. If that leaves no room, the disk *may be full*: the engine then starts a checkpoint, which
@@ -20,6 +25,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
@@ -91,8 +97,10 @@ pub struct ReserveThread {
 #[derive(Debug)]
 struct Reserve {
     directory: PathBuf,
-    /// The size that the file should have.
+    /// The size of the fixed part.
     bytes: u64,
+    /// Whether the file would take the member's memory, as on a tmpfs.
+    is_in_memory: bool,
     /// Whether the checkpoints are on this file system.
     has_checkpoints: bool,
     /// The latest measurement. It is not repeated during a build, whose files are temporary. `None`
@@ -159,7 +167,35 @@ impl DiskReserve {
         if self.state.finds_full() {
             self.release();
         }
+        self.state.resize();
         self.state.may_be_full.store(self.state.estimates_full(), SeqCst);
+    }
+
+    /// Call before a build. Gives up the recovery part, unless the build has ample room beside it.
+    pub fn before_build(&self) {
+        let recovery_bytes = self.state.checkpoint_recovery_bytes.load(SeqCst);
+        let is_tight = |reserve: &Reserve| {
+            reserve.read_space().is_ok_and(|space| !space.is_ample(reserve.bytes, recovery_bytes))
+        };
+        let is_tight = self.state.reserves().iter().any(is_tight);
+        if is_tight {
+            self.shrink();
+        }
+    }
+
+    /// Gives up the recovery part until the next checkpoint.
+    pub fn shrink(&self) {
+        let has_recovery_part = |reserve: &Reserve| reserve.file_bytes() > reserve.bytes;
+        if !self.state.reserves().iter().any(has_recovery_part) {
+            return;
+        }
+        // Another program may have filled the disk since the latest measurement.
+        self.state.measure();
+        if self.state.finds_full() {
+            self.release();
+        } else {
+            self.state.reserves().iter().for_each(|reserve| reserve.set_recovery_part(0));
+        }
     }
 
     /// Releases the reserves synchronously. Returns whether there were any.
@@ -178,6 +214,7 @@ impl ReserveThread {
         let ReserveThread { state, full } = self;
         if !state.is_full.load(SeqCst) {
             state.make();
+            state.resize();
         }
         let manage = move || {
             // Wait until a fixed deadline. A timeout that restarted at each wake-up might never
@@ -249,6 +286,14 @@ impl State {
             let recovery_bytes = if reserve.has_checkpoints { recovery_bytes } else { 0 };
             space.is_full(was_full, reserve.bytes, recovery_bytes)
         })
+    }
+
+    /// Makes the recovery part as large as the latest checkpoint needs and the disk allows.
+    fn resize(&self) {
+        let recovery_bytes = self.checkpoint_recovery_bytes.load(SeqCst);
+        for reserve in self.reserves().iter() {
+            reserve.set_recovery_part(recovery_bytes);
+        }
     }
 
     /// Releases all reserves because the disk is full. Returns whether there were any.
@@ -326,12 +371,12 @@ enum Allocation {
 
 impl Reserve {
     fn new(directory: &Path, wanted_bytes: u64, has_checkpoints: bool) -> Reserve {
-        let mut reserve =
-            Reserve { directory: directory.to_owned(), bytes: 0, has_checkpoints, space: None };
-        reserve.measure();
-        // A file on a tmpfs takes the member's memory.
         let found = rustix::fs::statfs(existing(directory));
         let is_in_memory = found.is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC);
+        let directory = directory.to_owned();
+        let mut reserve =
+            Reserve { directory, bytes: 0, is_in_memory, has_checkpoints, space: None };
+        reserve.measure();
         reserve.bytes = match reserve.space {
             Some(space) if !is_in_memory => space.reserve_bytes(wanted_bytes),
             _ => RESERVE_BYTES_MIN,
@@ -368,22 +413,47 @@ impl Reserve {
 
     /// Creates the reserve, if that leaves room for the next segments.
     fn make(&self) -> io::Result<Allocation> {
-        if self.file_bytes() == self.bytes {
+        if self.file_bytes() >= self.bytes {
             return Ok(Allocation::Unchanged);
         }
         if !self.read_space()?.has_room_for(self.bytes) {
             return Ok(Allocation::NoRoom);
         }
-        // It may be sparse, shared, or sized for other flags.
+        // It may be sparse, shared, or too small for the flags.
         self.release()?;
         let mut options = OpenOptions::new();
         let options = options.write(true).create(true).truncate(false).mode(FILE_MODE);
-        let made = allocate(&options.open(self.path())?, self.bytes);
+        let made = allocate(&options.open(self.path())?, 0..self.bytes);
         if made.is_err() {
             // A partial reserve would only use space that others need.
             self.release()?;
         }
         made.map(|()| Allocation::Created)
+    }
+
+    /// Resizes an existing reserve for a checkpoint that needs `recovery_bytes`.
+    fn set_recovery_part(&self, recovery_bytes: u64) {
+        let Ok(space) = self.read_space() else { return };
+        let mut bytes = self.bytes;
+        if self.has_checkpoints && !self.is_in_memory {
+            bytes += space.recovery_part_bytes(self.bytes, recovery_bytes);
+        }
+        if space.reserved < self.bytes || space.reserved == bytes {
+            return;
+        }
+        let resized = OpenOptions::new().write(true).open(self.path()).and_then(|file| {
+            if bytes < space.reserved {
+                return file.set_len(bytes);
+            }
+            // A quota can leave less room than the file system reports.
+            allocate(&file, space.reserved..bytes).or_else(|error| {
+                file.set_len(space.reserved)?;
+                if is_full(&error) { Ok(()) } else { Err(error) }
+            })
+        });
+        if let Err(error) = resized {
+            tracing::warn!(path = %self.path().display(), %error, "cannot resize the disk reserve");
+        }
     }
 
     /// Deletes the file and returns the number of bytes freed.
@@ -419,9 +489,10 @@ fn device(path: &Path) -> Option<u64> {
     fs::metadata(existing(path)).ok().map(|found| found.dev())
 }
 
-fn allocate(file: &fs::File, bytes: u64) -> io::Result<()> {
+fn allocate(file: &fs::File, range: Range<u64>) -> io::Result<()> {
     // Unlike `fallocate`, this falls back to writing if the file system cannot preallocate.
-    Ok(nix::fcntl::posix_fallocate(file, 0, bytes as libc::off_t)?)
+    let len = (range.end - range.start) as libc::off_t;
+    Ok(nix::fcntl::posix_fallocate(file, range.start as libc::off_t, len)?)
 }
 
 #[cfg(test)]

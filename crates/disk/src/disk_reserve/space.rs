@@ -44,6 +44,21 @@ impl Space {
             || beside_bytes < self.segment_bytes().min(RESERVE_BYTES_MIN)
     }
 
+    /// How much of `recovery_bytes` a reserve should hold beyond its fixed `reserve_bytes`. It leaves
+    /// room for what the logs grow by until the next checkpoint.
+    pub(super) fn recovery_part_bytes(self, reserve_bytes: u64, recovery_bytes: u64) -> u64 {
+        if recovery_bytes <= RESERVE_BYTES_MIN {
+            return 0;
+        }
+        recovery_bytes.min(self.free.saturating_sub(2 * reserve_bytes + self.segment_bytes()))
+    }
+
+    /// Whether the space beside the reserve constrains no build. A build takes at most twice the index
+    /// and the new versions, which the two arguments bound.
+    pub(super) fn is_ample(self, reserve_bytes: u64, recovery_bytes: u64) -> bool {
+        self.free - self.reserved >= 2 * (reserve_bytes + recovery_bytes) + self.segment_bytes()
+    }
+
     /// Whether a reserve would leave room for the logs' next segments.
     pub(super) fn has_room_for(self, reserve_bytes: u64) -> bool {
         self.free >= reserve_bytes + self.segment_bytes()
@@ -94,6 +109,13 @@ mod tests {
             space.is_full(false, 128 * MIB, 0)
         };
         assert_eq!([143, 144].map(is_full), [true, false]);
+    }
+
+    #[test]
+    fn the_recovery_part_leaves_room_for_the_logs() {
+        let space = Space { size: 1024 * MIB, free: 400 * MIB, reserved: 128 * MIB };
+        let part_mib = |mib| space.recovery_part_bytes(128 * MIB, mib * MIB) / MIB;
+        assert_eq!([16, 17, 80, 300].map(part_mib), [0, 17, 80, 80]);
     }
 
     #[test]

@@ -51,8 +51,29 @@ fn a_reserve_is_sized_from_the_flags() {
     for (cores, wal_mib, reserve_mib) in [(2, 48, 2 * 4 + 48), (8, 1, 8 * 4 + 1), (1, 1, 16)] {
         let (reserve, _thread) = DiskReserve::open(path, path, cores, wal_mib << 20);
         reserve.state.make();
+        reserve.state.resize();
         assert_eq!(fs::metadata(path.join(RESERVE)).expect("a reserve").len() >> 20, reserve_mib);
     }
+}
+
+#[test]
+fn the_recovery_part_is_given_up_without_making_the_disk_full() {
+    let directory = directory();
+    let path = directory.path();
+    let (reserve, _thread) = DiskReserve::open(path, path, 1, 0);
+    let state = &reserve.state;
+    let reserve_mib = || state.reserves()[0].file_bytes() >> 20;
+    state.make();
+    state.checkpoint_recovery_bytes.store(20 << 20, SeqCst);
+    state.resize();
+    assert_eq!(reserve_mib(), 16 + 20);
+    reserve.shrink();
+    assert_eq!((reserve_mib(), state.is_full.load(SeqCst)), (16, false));
+    state.resize();
+    assert_eq!(reserve_mib(), 16 + 20);
+    assert!(reserve.release());
+    state.resize();
+    assert_eq!(reserve_mib(), 0);
 }
 
 #[test]
@@ -62,6 +83,7 @@ fn keys_that_no_checkpoint_has_yet_call_for_a_measurement() {
     let (reserve, reserve_thread) = DiskReserve::of(vec![Reserve {
         directory,
         bytes: 100 << 20,
+        is_in_memory: false,
         has_checkpoints: true,
         space,
     }]);
