@@ -91,7 +91,7 @@ pub struct Observation {
     /// A new checkpoint could drop the history below this revision.
     pub collectable: Revision,
     /// Whether writes near the quota, and the latest checkpoint keeps compacted versions for reads
-    /// that have since finished. They then take the space that the quota is meant to protect.
+    /// that have since finished. Until it is replaced, the store may exceed its quota.
     pub is_quota_short: bool,
     /// See [`Checkpoint::needs_cleaning`].
     pub needs_cleaning: bool,

@@ -108,10 +108,12 @@ fn a_checkpoint_that_has_kept_versions_for_a_read_is_replaced_when_writes_near_t
     // Checkpoints that only free space are two seconds apart.
     (0..30).for_each(|_| node.tick(100));
     assert!(node.build.is_none(), "a read has started a checkpoint");
-    let written = &large[..large.len() / 3];
+    assert!(node.order.usage().bytes_in_use() < 1000, "its garbage does not count");
+    let written = &large[..large.len() / 5 * 4];
     node.put(0, "b", written);
     (0..11).for_each(|_| node.tick(100));
     complete_build(&mut node);
     assert!(node.order.usage().bytes_in_use() < written.len() as i64 + 1000);
+    assert!(!node.order.usage().make_space(large.len() as i64), "the quota applies again");
     assert!(node.build.is_none());
 }
