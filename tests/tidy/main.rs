@@ -40,9 +40,9 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
         "crates/api/src/",
         "crate::",
         // The names before `status` are defined in `lib.rs`.
-        "ETCD_CLUSTER_VERSION ProfileFormat ProfileFuture BoxFuture Settings SignedToken Caller Api encode decode \
+        "ETCD_CLUSTER_VERSION ProfileFormat ProfileFuture BoxFuture Sleep Settings SignedToken Caller Api encode decode \
          decode_streamed single_request status handover stream wire validate upstream trace shares \
-         request_queue auth call ranges Response services http methods admission",
+         request_queue corruption auth call ranges Response services http methods admission",
     ),
     (
         "crates/engine/src/",

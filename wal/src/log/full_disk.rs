@@ -48,8 +48,10 @@ impl<D: Disk> Log<D> {
     /// this periodically while the log [is blocked](Log::is_write_blocked).
     pub fn retry_writes(&mut self) -> Result<(), Error> {
         self.check()?;
-        let are_done = self.in_flight.iter().all(GroupWrite::is_done);
-        let Some(failure) = self.write_failure.as_mut().filter(|_| are_done) else { return Ok(()) };
+        let Some(failure) = &mut self.write_failure else { return Ok(()) };
+        if !self.in_flight.iter().all(GroupWrite::is_done) {
+            return Ok(());
+        }
         failure.is_retrying = true;
         self.restart_writes()
     }

@@ -148,7 +148,10 @@ impl OpenRow {
             return None;
         }
         let is_continued = unsent.start > chunk.len();
-        let place = open.filter(|_| is_continued).map_or(Place::Key, |row| row.place);
+        let place = match open {
+            Some(row) if is_continued => row.place,
+            _ => Place::Key,
+        };
         let mut row = OpenRow { unsent, place };
         let (head_bytes, _) = row.head();
         let fields_bytes = chunk.len().min(row.unsent.start.saturating_sub(head_bytes));
