@@ -116,9 +116,7 @@ fn the_only_member_with_a_write_is_not_told_to_discard_it() {
         cluster.wait_equal();
         term(&cluster) == before
     });
-    for at in 1..3 {
-        cluster.members[at].process.kill();
-    }
+    cluster.members[1..].iter_mut().for_each(|member| member.process.kill());
     stop(&mut cluster, 0);
     for at in 1..3 {
         remove_data(&cluster, at);

@@ -233,8 +233,8 @@ def cut_in_checkpoint(guest, rounds):
 
 
 def cut_in_downgrade(guest, rounds):
-    """A member that has reported the previous release as its storage version must have no deltas."""
-    ledger, cuts, found = Ledger(), Cuts(guest, rounds), []
+    """A member that has reported the previous release as its storage version must not forget the downgrade."""
+    ledger, cuts = Ledger(), Cuts(guest, rounds)
     member = Member(guest).start()
 
     def status():
@@ -251,14 +251,14 @@ def cut_in_downgrade(guest, rounds):
             member.call("maintenance/downgrade", action="ENABLE", version=previous)
             is_reported = guest.wait("the older formats", lambda: status().get("coredStorageVersion") == previous)
             wait_for_cleanup(member)
-        found.append(stored_deltas(member))
-        assert found[-1] == 0 or not is_reported, found
         ledger.check(member.start().port)
-        if status()["downgradeInfo"].get("enabled"):
+        is_enabled = status()["downgradeInfo"].get("enabled")
+        assert is_enabled or not is_reported
+        if is_enabled:
             guest.wait("the older formats", lambda: status().get("coredStorageVersion") == previous)
             member.call("maintenance/downgrade", action="CANCEL")
         guest.wait("the upgrade", lambda: status().get("coredClusterVersion") == release)
-    return f"{cuts}; deltas {found}"
+    return str(cuts)
 
 
 def cut_in_copy(guest, rounds):
