@@ -7,6 +7,7 @@ use crate::common;
 use crate::common::Http;
 use crate::common::cluster::Cluster;
 use crate::common::wait::wait_until;
+use crate::common::writers::Writers;
 use crate::standby_faults::TAKE_OVER;
 use serde_json::json;
 
@@ -77,16 +78,23 @@ fn an_older_copy_of_a_data_directory_is_rejected() {
 /// They may have crashed before they logged the commit, and would then need it for their quorum.
 #[test]
 fn a_removed_member_that_restarts_waits_for_the_others() {
-    // The removal needs both members, so the removed one logs it.
-    let mut cluster = Cluster::start_many(2, |_| Vec::new());
+    (0..4).for_each(|_| remove_a_member_and_restart_it());
+}
+
+fn remove_a_member_and_restart_it() {
+    let mut cluster = Cluster::start_many(2, |_| vec!["--cores=2".to_owned()]);
     let leader = cluster.leader(&[0, 1]);
     let removed = 1 - leader;
     let remove = json!({ "ID": cluster.id(removed).to_string() });
+    // Their entries often tell the removed member of the commit, which it then logs.
+    let writers = Writers::start(vec![cluster.ports()[leader]]);
+    writers.wait_for(50);
     wait_until("it is removed", || {
         // The second status means that an earlier attempt has succeeded.
         matches!(cluster.call(leader, "/v3/cluster/member/remove", &remove).0, 200 | 404)
     });
     assert!(cluster.members[removed].process.end().0.success());
+    writers.end(&cluster, &[leader]);
     cluster.members[leader].process.kill();
     cluster.restart(removed);
     assert!(cluster.members[removed].process.output.wait_for("starting a cored member", 0));
