@@ -31,7 +31,7 @@ for _ in range(rounds):
         ledger.check(port)
 
 assert ctl(cluster, "snapshot", "save", "gvisor.backup")
-assert ctl(cluster, "snapshot", "restore", "gvisor.backup", "--data-dir=restored-0.data")
+assert ctl(cluster, "snapshot", "restore", "gvisor.backup", "--keep-revision", "--data-dir=restored-0.data")
 restored = Cluster("restored", binaries / "cored", 1, cores=1)
 ledger.check(restored.clients[0])
 restored.kill()

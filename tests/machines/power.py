@@ -307,7 +307,7 @@ def cut_in_restore(guest, rounds):
     ledger.write(member.port)
     ledger.check(member.port)
     guest.run(f"coredctl --endpoints={url(member.port)} --dial-timeout=5m --command-timeout=5m snapshot save /tmp/backup; chown cored /tmp/backup")
-    restore = (f"coredctl snapshot restore /tmp/backup --data-dir={member.data_dir} --name={member.name} "
+    restore = (f"coredctl snapshot restore /tmp/backup --keep-revision --data-dir={member.data_dir} --name={member.name} "
                f"--initial-cluster={member.name}={member.peer_url} --initial-advertise-peer-urls={member.peer_url}")  # fmt: skip
     for cut in cuts:
         member.stop()
