@@ -52,15 +52,11 @@ pub(crate) fn supervise(mut member: Running) -> Result<(), Failure> {
     let mut restarts = false;
     while running > 0 {
         let is_starting = serving < expected && !shared.shutdown.is_requested();
-        // Its log already had the removal, or it was removed while it was down and whoever has
-        // started it wants it back.
-        let was_removed_before = shared.members.own().is_none() && !shared.shutdown.is_requested()
-            || is_starting && shared.config.has_auto_membership;
         match deadline.next(received) {
             Ok(Event::Rejected(by)) => {
                 return Err(Failure::Replaced { by, path: shared.config.member_dir() });
             }
-            Ok(Event::Removed) if was_removed_before => {
+            Ok(Event::Removed) if was_removed_before(shared, is_starting) => {
                 return Err(cored_disk::Error::Removed { path: shared.config.member_dir() }.into());
             }
             Ok(Event::Failed(failure) | Event::Compared(Err(failure))) => return Err(failure),
@@ -113,6 +109,13 @@ pub(crate) fn supervise(mut member: Running) -> Result<(), Failure> {
         return Err(restart_process(None));
     }
     Ok(())
+}
+
+/// Whether its log already had the removal, or it was removed while it was down and whoever has started
+/// it wants it back.
+fn was_removed_before(shared: &Shared, is_starting: bool) -> bool {
+    shared.members.own().is_none() && !shared.shutdown.is_requested()
+        || is_starting && shared.config.has_auto_membership
 }
 
 /// Also prints the banner on a terminal, and warns about client URLs that are open to the network.

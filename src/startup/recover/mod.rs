@@ -64,6 +64,12 @@ pub(super) fn recover(opened: Opened) -> Result<Recovered, Failure> {
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
     let (_, end) = logs.recovery.start.committed.exposed;
     tracing::info!(origin = origin.text(), revision = end.revision.0, "opened the data");
+    if stored.members.own().is_none() {
+        // They may not know of the removal, and need this member to tell them (R14).
+        tracing::warn!(
+            "this member has been removed. It exits once half of the voters confirm that"
+        );
+    }
     Ok(Recovered { stored, reserve_thread, reserve, network, prepared })
 }
 
@@ -162,12 +168,6 @@ impl StoredState {
             huge_pages::manage();
         }
         let members = Arc::new(data_dir.latest_members(config, &logs.recovery.start));
-        if members.own().is_none() {
-            // They may not know of the removal, and need this member to tell them (R14).
-            tracing::warn!(
-                "this member has been removed. It exits once half of the voters confirm that"
-            );
-        }
         Ok(StoredState { data_dir, checkpoints, logs, members, took: began.elapsed() })
     }
 }

@@ -1,5 +1,5 @@
-//! Erases a stretch of a member's log, which then looks like free space. The member must refuse to
-//! start, or recover all that it had (R15).
+//! Erases a stretch of a member's log, which then looks like free space. The member must reject that
+//! log, or recover all that it had (R15).
 
 use cored_disk::logs::Logs;
 use cored_disk::{EXIT_CORRUPT, Error};
@@ -33,11 +33,11 @@ impl World {
         };
         let sealed = member.directory.crash(Crash::Kill);
         let had = start(&sealed).expect("the directory is intact");
-        let damaged = sealed.crash(Crash::Kill);
+        let corrupt = sealed.crash(Crash::Kill);
 
-        let identity = damaged.identity();
+        let identity = corrupt.identity();
         let owner = Owner { cluster: identity.cluster, member: identity.member };
-        let disks = Vec::from_iter(identity.logs.zip(damaged.disks()));
+        let disks = Vec::from_iter(identity.logs.zip(corrupt.disks()));
         let (log, disk) = &disks[self.random.index(disks.len())];
         let sectors = sectors_before_seal(disk, Options { log: *log, owner, ..Options::default() });
         if sectors.is_empty() {
@@ -49,7 +49,7 @@ impl World {
             disk.edit(segment, |bytes| bytes[offset..][..SECTOR_BYTES].fill(0));
         }
 
-        let outcome = match start(&damaged) {
+        let outcome = match start(&corrupt) {
             Ok(found) => found.check_recovery(&had),
             Err(error) if error.code() == EXIT_CORRUPT => Ok(()),
             Err(error) => Err(error.to_string()),
