@@ -8,11 +8,14 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use cored_api::upstream::STREAM_WINDOW_BYTES;
-use cored_client::{Avoided, Client, ClusterPin, Settings};
+use cored_client::{Avoided, Client, ClusterPin, Settings, Turns};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Beyond this many clients, later ones share connections, if possible with their own address.
 const CLIENTS_MAX: usize = 128;
+
+/// How many connections open at the same time. A Kubernetes API server that starts needs all of them.
+const DIALS_MAX: usize = 16;
 
 /// One client's large responses may take this fraction (1/n) of the budget for responses.
 const SHARE_DIVISOR: usize = 8;
@@ -56,6 +59,7 @@ pub(super) struct Connections {
     settings: Settings,
     pin: ClusterPin,
     avoided: Avoided,
+    turns: Turns,
     /// One client's share of the memory for large responses. A single response may exceed it.
     share_bytes: usize,
     /// By the client's address, which is `None` for Unix sockets and for this member's own calls.
@@ -86,6 +90,7 @@ impl Connections {
             settings: Settings { credentials: None, ..settings },
             pin,
             avoided,
+            turns: Turns::new(DIALS_MAX),
             share_bytes: responses_bytes / SHARE_DIVISOR,
             sessions: RefCell::default(),
             idle: RefCell::new(Some(Vec::new())),
@@ -114,8 +119,10 @@ impl Connections {
         if let Some(session) = shared.and_then(Weak::upgrade) {
             return session;
         }
-        let new =
-            || Client::new(self.settings.clone()).pinned(&self.pin).avoiding(self.avoided.clone());
+        let new = || {
+            let client = Client::new(self.settings.clone()).pinned(&self.pin);
+            client.avoiding(self.avoided.clone()).taking(&self.turns)
+        };
         let new = || Pair { unary: new(), streams: new().with_window(STREAM_WINDOW_BYTES) };
         let pair = Some(self.idle.borrow_mut().as_mut().and_then(Vec::pop).unwrap_or_else(new));
         let session = Rc::new(Session {

@@ -7,6 +7,7 @@
 //! or the data directory.
 //!
 //! - `connect`: chooses an endpoint, and logs in
+//! - `turns`: limits how many clients connect at the same time
 //! - `pin`: the cluster to which a client belongs
 //! - `connection`: gRPC over a single connection
 //! - `endpoint`: addresses and sockets
@@ -32,6 +33,7 @@ mod probe;
 pub mod revisions;
 mod settings;
 pub mod snapshot;
+mod turns;
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -55,6 +57,7 @@ pub use endpoint::{ChooseProxy, Endpoint, Proxy, Socket};
 pub use pin::ClusterPin;
 pub use probe::probe_peer;
 pub use settings::Settings;
+pub use turns::Turns;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -80,6 +83,7 @@ pub struct Client {
     next: Cell<usize>,
     /// Held while connecting, so that concurrent calls share one attempt.
     connecting: Mutex<()>,
+    turns: Option<Turns>,
     avoided: Option<Avoided>,
     window_bytes: u32,
 }
@@ -94,6 +98,7 @@ impl Client {
             held: None,
             next: Cell::new(0),
             connecting: Mutex::default(),
+            turns: None,
             avoided: None,
             window_bytes: WINDOW_BYTES,
         }
@@ -311,7 +316,7 @@ impl Client {
                 Some(held) => {
                     timeout_at(deadline, self.log_in(held)).await.map_err(timed_out)??
                 }
-                None => self.connect_any(deadline).await?,
+                None => self.connect_in_turn(deadline).await?,
             };
             self.open.replace(Some(login));
         }
