@@ -163,6 +163,11 @@ def names(objects: Sequence[Object]) -> list[tuple[str, str]]:
     return [(found["kind"], found["metadata"]["name"]) for found in objects]
 
 
+def hooks(found: Object) -> list[str]:
+    events: str = found["metadata"].get("annotations", {}).get("helm.sh/hook", "")
+    return events.split(",")
+
+
 def pod(workload: Object) -> Object:
     return workload["spec"]["template"]["spec"]
 
@@ -216,6 +221,26 @@ def empty_cluster() -> None:
     with parent_chart("one") as parent:
         assert not init_jobs(render(f"one.{WITHOUT_KEYS}", chart=parent))
         assert init_jobs(render(f"one.{WITHOUT_KEYS}", chart=parent, installed=[]))
+
+
+def rollback() -> None:
+    """A rollback applies the stored job of the installation, which must then create nothing."""
+    first = render(WITHOUT_KEYS, installed=[])
+    (job,) = init_jobs(first)
+    (container,) = pod(job)["containers"]
+
+    def arguments(event: str) -> str:
+        """The job's arguments as Kubernetes expands them, after Helm has run the hooks of `event`."""
+        stored = {it["metadata"]["name"]: it["data"] for it in of_kind("ConfigMap", first) if event in hooks(it)}
+        text = " ".join(container["args"])
+        for variable in container["env"] or []:
+            if source := variable.get("valueFrom", {}).get("configMapKeyRef"):
+                text = text.replace(f"$({variable['name']})", stored[source["name"]][source["key"]])
+        return text
+
+    assert arguments("pre-rollback").endswith(" --help"), "a rollback could create an empty cluster"
+    for event in "pre-install", "pre-upgrade":
+        assert arguments(event).endswith(" --command-timeout=1h")
 
 
 def encryption() -> None:
@@ -331,7 +356,9 @@ def long_names() -> None:
         limits = {"StatefulSet": 52, "Service": 63, "Job": 63}
         for kind, name in names(objects):
             assert len(name) <= limits.get(kind, 253) and re.fullmatch("[a-z][a-z0-9-]*[a-z0-9]", name), (kind, name)
-        assert len(set(names(objects))) == len(objects), names(objects)
+        # The hook of a rollback replaces that of the installation.
+        installed = names([found for found in objects if "pre-rollback" not in hooks(found)])
+        assert len(set(installed)) == len(installed), installed
         assert all(len(label) <= 63 for found in objects for label in found["metadata"]["labels"].values())
 
     for length in 50, 51, 52, 53:
@@ -367,6 +394,7 @@ CHECKS: dict[str, Callable[[], None]] = {
     "chart: options": options,
     "chart: subcharts": subcharts,
     "chart: empty cluster": empty_cluster,
+    "chart: rollback": rollback,
     "chart: encryption": encryption,
     "chart: archiver's certificate": archiver_certificate,
     "chart: large numbers": large_numbers,

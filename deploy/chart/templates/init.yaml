@@ -12,6 +12,26 @@ installation, but they see nothing: their lookups return an empty map, whereas K
 {{- if and $isOwn (not (dig "status" "succeeded" 0 .)) (not (dig "metadata" "deletionTimestamp" "" .)) }}{{ $installs = true }}{{ end }}
 {{- end }}
 {{- if and (ne (toString .Values.init) "false") (or $installs .Values.restore.url) }}
+{{- if not .Values.restore.url }}
+{{- /*
+A rollback renders nothing: it applies the stored job again, even if all volumes have been lost since. Only hooks can tell it from
+an installation, so they choose a flag of the job. The job must still succeed, or the next upgrade would try to repair it.
+*/}}
+{{- range $hook, $flag := dict "pre-install,pre-upgrade" "--command-timeout=1h" "pre-rollback" "--help" }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-init
+  labels:
+    {{- include "cored.labels" $ | nindent 4 }}
+  annotations:
+    helm.sh/hook: {{ $hook }}
+    helm.sh/hook-delete-policy: before-hook-creation
+data:
+  flag: {{ $flag | quote }}
+---
+{{- end }}
+{{- end }}
 # Creates the cluster, unless it exists. It is no hook, because `--wait` runs those only once the members are ready. A job
 # cannot be changed, so each revision has its own.
 apiVersion: batch/v1
@@ -44,7 +64,7 @@ spec:
           command: [coredctl, cluster, init]
           args:
             - --peer-url={{ include "cored.scheme" . }}://{{ $name }}-0.{{ include "cored.domain" . }}:2380
-            - --command-timeout=1h
+            - {{ if .Values.restore.url }}--command-timeout=1h{{ else }}$(INIT_FLAG){{ end }}
             {{- with .Values.restore.url }}
             - {{ printf "--archive=%s" . | quote }}
             {{- if $.Values.s3.keySecret }}
@@ -55,6 +75,9 @@ spec:
             {{- end }}
             {{- end }}
           env:
+            {{- if not .Values.restore.url }}
+            - { name: INIT_FLAG, valueFrom: { configMapKeyRef: { name: {{ $name }}-init, key: flag } } }
+            {{- end }}
             {{- include "cored.tlsVariables" . | nindent 12 }}
             {{- include "cored.s3Variables" . | nindent 12 }}
           {{- if and .Values.restore.url .Values.s3.secret }}
