@@ -15,8 +15,11 @@
 //! blocks are therefore freed in small chunks (`Step::Release`), each synced before the next,
 //! and other jobs can run in between. After a crash, startup removes what is left.
 //!
-//! If a step up to and including the rename fails because the disk is full, the job unlinks its
-//! file.
+//! If a step fails because the disk is full, the job unlinks its file. That includes the sync of a
+//! rename: a file whose name may not be durable is never written to or reused. A removal that still
+//! finds the disk full stalls: it repeats its last step before any other job starts. Segments thus
+//! disappear in order, whenever the power fails. Unlike the pages of a file, a change to a directory is
+//! not dropped by a failed sync: a file system keeps it for its next commit, or stops accepting writes.
 //!
 //! A segment is renamed into place only once all its blocks are written and durable. The log's
 //! writes therefore allocate no blocks, unless the file system copies on write, and every file with a
@@ -229,7 +232,7 @@ impl RunningJob {
     }
 
     /// Consumes the current step's result and moves to the next step. Returns `false` when the job
-    /// is done.
+    /// is done. If a removal fails because the disk is full, its step can be started again.
     pub(super) fn advance(&mut self, result: io::Result<usize>) -> io::Result<bool> {
         let next = match (self.step, result) {
             // `fallocate` is optional, because zero-filling also allocates the blocks. It only
@@ -238,14 +241,21 @@ impl RunningJob {
             (Step::Open, Err(error)) => return Err(error),
             // Some file systems cannot punch holes. Free all blocks by unlinking instead.
             (Step::Release { .. } | Step::SyncReleased { .. }, Err(_)) => self.unlink(),
-            (Step::SyncRename | Step::SyncDirectory, Err(error)) => {
-                // The rename or unlink has already happened, so the job cannot be retried. Wrapping
-                // the error keeps the caller from treating it as temporary.
+            (Step::Unlink | Step::SyncDirectory, Err(error))
+                if self.kind == Kind::Remove && is_full(&error) =>
+            {
+                return Err(error);
+            }
+            (Step::SyncRename | Step::SyncDirectory, Err(error)) if !is_full(&error) => {
+                // Wrapping the error keeps the caller from treating it as temporary.
                 return Err(io::Error::other(format!("sync of the directory: {error}")));
             }
             // The file is left behind, so this error must not count as temporary either.
             (Step::Unlink, Err(error)) => return Err(io::Error::other(error)),
-            (_, Err(error)) if is_full(&error) => {
+            (step, Err(error)) if is_full(&error) => {
+                if step == Step::SyncDirectory {
+                    self.from = std::mem::take(&mut self.to);
+                }
                 // The disk is full, so unlink the file. A creation then reports the error. A
                 // retirement succeeds, because it does not have to keep the file.
                 match self.kind {

@@ -93,6 +93,8 @@ pub struct DirectDisk {
     /// Set when creating a segment failed for lack of space or descriptors. The deferred files hold
     /// both, so they are freed and closed immediately, and then the creation is retried.
     out_of_space: bool,
+    /// A removal that has found the disk full. It continues before any other job.
+    stalled: Option<RunningJob>,
     /// Set after a job fails fatally. No further job may start, because a gap between segments
     /// would look like corruption.
     jobs_stopped: bool,
@@ -163,6 +165,7 @@ impl DirectDisk {
             freed_bytes: 0,
             releases_now: false,
             out_of_space: false,
+            stalled: None,
             jobs_stopped: false,
             names_sync: None,
         };
@@ -222,6 +225,10 @@ impl DirectDisk {
     fn start_jobs(&mut self) -> io::Result<()> {
         if self.running.is_some() || self.jobs_stopped {
             return Ok(());
+        }
+        if self.stalled.is_some() {
+            self.running = self.stalled.take();
+            return self.start_step();
         }
         if self.deferred.is_empty() {
             self.out_of_space = false;
@@ -320,6 +327,10 @@ impl DirectDisk {
                 return self.continue_job().map(|()| None);
             }
             Ok(false) => Ok(()),
+            Err(error) if is_full(&error) && !running.is_prepare() => {
+                self.stalled = Some(running);
+                return Ok(self.fail_queued_prepare(error));
+            }
             Err(error) => Err(error),
         };
         let is_retryable = result.as_ref().is_err_and(is_temporary);
@@ -348,6 +359,14 @@ impl DirectDisk {
         };
         self.start_jobs()?;
         Ok(Some(completion))
+    }
+
+    /// Reports a stalled removal as the failure of the creation that waits for it, if there is one. The
+    /// log then has space freed, and its next attempt repeats the removal's step.
+    fn fail_queued_prepare(&mut self, error: io::Error) -> Option<Completion> {
+        let at = self.jobs.iter().position(|job| matches!(job, Job::Prepare { .. }))?;
+        let Some(Job::Prepare { segment, .. }) = self.jobs.remove(at) else { unreachable!() };
+        Some(Completion::Prepared { segment, result: Err(error) })
     }
 
     fn name(&self, segment: u64, suffix: &str) -> String {
@@ -591,23 +610,4 @@ impl std::fmt::Debug for DirectDisk {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_short_write_continues_after_its_whole_blocks() {
-        let buffer = Buffer::zeroed(3 * BLOCK_BYTES);
-        let start = buffer.as_ptr();
-        let bytes = buffer.len() as u32;
-        let operation =
-            Operation::Write { file: 0, offset_bytes: 8192, start, bytes, durable: true };
-        let mut write = Write { token: 1, operation, buffer, written_bytes: 0 };
-        assert!(write.advance(BLOCK_BYTES));
-        let Operation::Write { offset_bytes, start, bytes, .. } = write.operation else { panic!() };
-        assert_eq!((offset_bytes, bytes), (12288, 8192));
-        assert_eq!(start, write.buffer[BLOCK_BYTES..].as_ptr());
-        assert!(!write.advance(0), "it would never complete");
-        assert!(!write.advance(2 * BLOCK_BYTES));
-        assert_eq!(write.written_bytes, write.buffer.len());
-    }
-}
+mod tests;
