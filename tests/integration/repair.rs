@@ -236,6 +236,30 @@ fn a_member_with_a_corrupt_delta_fails_verification_and_copies_the_deltas_of_a_p
     assert_intact_with_deltas();
 }
 
+/// The voters that are down may not know of the removal, and would then need this member.
+#[test]
+fn a_removed_member_that_repairs_itself_waits_for_half_of_the_voters() {
+    let mut cluster = Cluster::start_many(4, |_| vec!["--cores=1".into()]);
+    write_accounts(&cluster, 0);
+    let id = cluster.id(3);
+    cluster.members[3].process.kill();
+    std::fs::write(checkpoint_file(&cluster.members[3].place, "blocks"), "").expect("written");
+    let remove = json!({ "ID": id.to_string() });
+    wait_until("it is removed", || {
+        // The second status means that an earlier attempt has succeeded.
+        matches!(cluster.call(0, "/v3/cluster/member/remove", &remove).0, 200 | 404)
+    });
+    wait_until("all know of it", || (0..3).all(|at| cluster.member_ids(at).len() == 3));
+    cluster.members[1..3].iter_mut().for_each(|member| member.process.kill());
+
+    cluster.restart(3);
+    let output = &cluster.members[3].process.output;
+    assert!(output.wait_for("exits once half of the voters confirm", 0), "{}", output.text());
+    cluster.restart(1);
+    let (status, log) = cluster.members[3].process.end();
+    assert!(status.code() == Some(22) && log.contains("found a corrupt checkpoint"), "{log}");
+}
+
 #[test]
 fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
     let mut cluster = Cluster::start();

@@ -133,8 +133,8 @@ pub const CLUSTER: &[Mutant] = &[
         name: "a removed member exits at the first notice",
         rule: "R14",
         file: "crates/engine/src/engine/members/removal.rs",
-        replace: "if has_successor || 2 *",
-        with: "if true || 2 *",
+        replace: "has_successor || 2 *",
+        with: "true || 2 *",
     },
     Mutant {
         name: "the term of a checkpoint is not logged",

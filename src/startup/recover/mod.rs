@@ -66,9 +66,7 @@ pub(super) fn recover(opened: Opened) -> Result<Recovered, Failure> {
     tracing::info!(origin = origin.text(), revision = end.revision.0, "opened the data");
     if stored.members.own().is_none() {
         // They may not know of the removal, and need this member to tell them (R14).
-        tracing::warn!(
-            "this member has been removed. It exits once half of the voters confirm that"
-        );
+        join::warn_of_removal();
     }
     Ok(Recovered { stored, reserve_thread, reserve, network, prepared })
 }
@@ -207,7 +205,7 @@ fn repair(
     // The logs may have a later membership than the checkpoint.
     let directory = WalDirectory::open(&config.wal_dir, io.clone())?;
     let logs = data_dir.startup(config, &directory, &checkpoints.state()?, None).open()?;
-    let members = data_dir.members(config, &logs.recovery.start)?;
+    let members = data_dir.latest_members(config, &logs.recovery.start);
     logs.close(data_dir.identity())?;
     checkpoints.set_identity(data_dir.identity());
     if members.others().next().is_none() {

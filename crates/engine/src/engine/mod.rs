@@ -97,6 +97,7 @@ use watches::Watches;
 pub use checkpoint::director::STOP_MS;
 pub use dispatch::RoleChange;
 pub use health::Health;
+pub use members::removal::count_removal_notice;
 pub use message::CoreMessage;
 pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
 pub use progress::Progress;

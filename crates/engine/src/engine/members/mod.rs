@@ -27,7 +27,7 @@
 //! logged lane 0's no-op has also logged that the change is committed. A quorum therefore remembers
 //! the change after a restart, and the operator may move or stop the member that it concerns.
 
-mod removal;
+pub mod removal;
 pub mod roster;
 mod round;
 
