@@ -26,6 +26,8 @@
 
 pub mod backup;
 pub mod checkpoints;
+#[cfg(test)]
+mod conversion_fixture;
 pub mod convert;
 pub mod data_dir;
 pub mod disk_reserve;

@@ -1,6 +1,5 @@
 //! Conversion tests on data directories written by real etcd releases; see `fixtures/make`.
 
-use std::collections::BTreeMap;
 use std::process::Command;
 
 use cored_engine::checkpoint_format::Manifest;
@@ -9,65 +8,26 @@ use nix::fcntl::{FcntlArg, fcntl};
 
 use super::*;
 use crate::DB_PLACEHOLDER;
+use crate::conversion_fixture::{Fixture, run_child};
 use crate::data_dir::DataDirectory;
-use crate::files::steps::{self, Fault};
+use crate::files::steps::Fault;
 use crate::verify::verify;
 
 const VERSIONS: [&str; 2] = ["3.4", "3.7"];
 const SEGMENT: &str = "0000000000000000-0000000000000000.wal";
-const CHILD: &str = "CORED_TEST_CONVERT";
+const CHILD: &str = "convert::tests::child_that_is_killed_at_a_step";
 
-/// A data directory, optionally with a separate WAL directory. Both names need shell quoting.
-struct Fixture {
-    top: tempfile::TempDir,
-    config: Config,
-}
-
-fn config(top: &Path) -> Config {
-    let mut flags = vec![format!("--data-dir={}/it's data", top.display())];
-    if top.join("the wal").exists() {
-        flags.push(format!("--wal-dir={}/the wal", top.display()));
-    }
-    cored_config::read(flags, [], 2).expect("valid flags").0
+fn of_etcd(name: &str, version: &str) -> Fixture {
+    Fixture::unpack(&format!("src/convert/fixtures/{name}-{version}.tar.gz"), "")
 }
 
 impl Fixture {
-    fn new(name: &str, version: &str) -> Fixture {
-        let top = tempfile::tempdir().expect("a temporary directory");
-        let config = config(top.path());
-        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/src/convert/fixtures");
-        let file = File::open(format!("{directory}/{name}-{version}.tar.gz")).expect("a fixture");
-        let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file));
-        archive.unpack(&config.data_dir).expect("unpacked");
-        Fixture { top, config }
-    }
-
-    fn with_wal_dir(self) -> Fixture {
-        fs::rename(&self.config.wal_dir, self.top.path().join("the wal")).expect("moved");
-        Fixture { config: config(self.top.path()), top: self.top }
-    }
-
     fn db(&self) -> PathBuf {
         self.config.member_dir().join(DB)
     }
 
     fn segment(&self) -> PathBuf {
         self.config.wal_dir.join(SEGMENT)
-    }
-
-    /// Maps every file to its checksum.
-    fn files(&self) -> BTreeMap<PathBuf, u32> {
-        let (mut found, mut paths) = (BTreeMap::new(), vec![self.top.path().to_owned()]);
-        while let Some(path) = paths.pop() {
-            paths.extend(names(&path).expect("readable").iter().map(|name| path.join(name)));
-            found.extend(fs::read(&path).map(|bytes| (path, crc32c::crc32c(&bytes))));
-        }
-        found
-    }
-
-    fn has(&self, files: &BTreeMap<PathBuf, u32>) -> bool {
-        let now = self.files();
-        files.iter().all(|(path, crc)| now.get(path) == Some(crc))
     }
 
     fn assert_converted(&self) {
@@ -93,7 +53,7 @@ impl Fixture {
 #[test]
 fn a_stopped_single_member_keeps_its_data_and_its_ids() {
     for version in VERSIONS {
-        let fixture = Fixture::new("stopped", version);
+        let fixture = of_etcd("stopped", version);
         for _ in 0..2 {
             convert(&fixture.config).expect(version);
             fixture.assert_converted();
@@ -117,7 +77,7 @@ fn a_stopped_single_member_keeps_its_data_and_its_ids() {
 #[test]
 fn a_restored_member_keeps_its_membership_regardless_of_flags() {
     for version in VERSIONS {
-        let fixture = Fixture::new("restored", version);
+        let fixture = of_etcd("restored", version);
         convert(&fixture.config).expect(version);
         fixture.assert_converted();
         let identity =
@@ -133,7 +93,7 @@ fn a_restored_member_keeps_its_membership_regardless_of_flags() {
 
 #[test]
 fn rollback_works_after_a_second_conversion() {
-    let fixture = Fixture::new("stopped", "3.7");
+    let fixture = of_etcd("stopped", "3.7");
     let original = fixture.files();
     for _ in 0..2 {
         convert(&fixture.config).expect("etcd's directory");
@@ -144,7 +104,7 @@ fn rollback_works_after_a_second_conversion() {
 
 #[test]
 fn members_from_before_a_restore_are_ignored() {
-    let fixture = Fixture::new("moved", "3.4");
+    let fixture = of_etcd("moved", "3.4");
     let db = fs::read(fixture.db()).expect("readable");
     assert_eq!(Snapshot::open(&db).and_then(|it| it.members()).expect("valid").len(), 2);
     convert(&fixture.config).expect("it has a single member");
@@ -153,25 +113,25 @@ fn members_from_before_a_restore_are_ignored() {
 #[test]
 fn a_database_that_may_lack_data_is_left_alone() {
     for version in VERSIONS {
-        Fixture::new("behind", version).assert_rejected(15, "may lack entry");
-        Fixture::new("grown", version).assert_rejected(15, "other members");
+        of_etcd("behind", version).assert_rejected(15, "may lack entry");
+        of_etcd("grown", version).assert_rejected(15, "other members");
     }
-    let fixture = Fixture::new("stopped", "3.7");
-    fs::copy(Fixture::new("behind", "3.7").db(), fixture.db()).expect("copied");
+    let fixture = of_etcd("stopped", "3.7");
+    fs::copy(of_etcd("behind", "3.7").db(), fixture.db()).expect("copied");
     fixture.assert_rejected(15, "coredctl snapshot restore etcd.snap --data-dir '");
 }
 
 #[test]
 fn keys_of_the_v2_api_are_dropped_only_on_request() {
     for name in ["v2-wal", "v2-snap"] {
-        let mut fixture = Fixture::new(name, "3.4");
+        let mut fixture = of_etcd(name, "3.4");
         fixture.assert_rejected(15, r#"v2 API, such as "/kept" (keys: 1)"#);
         fixture.config.drops_unsupported_data = true;
         assert!(convert(&fixture.config).expect(name));
     }
-    assert!(convert(&Fixture::new("v2-deleted", "3.4").config).expect("none is left"));
+    assert!(convert(&of_etcd("v2-deleted", "3.4").config).expect("none is left"));
 
-    let fixture = Fixture::new("v2-snap", "3.4");
+    let fixture = of_etcd("v2-snap", "3.4");
     let snap = fixture.config.member_dir().join(SNAP);
     let latest = names(&snap).expect("readable").into_iter().rfind(|it| it.ends_with(".snap"));
     fs::write(snap.join(latest.expect("a snapshot")), "corrupt").expect("written");
@@ -181,7 +141,7 @@ fn keys_of_the_v2_api_are_dropped_only_on_request() {
 #[test]
 fn an_incomplete_or_mixed_directory_is_left_alone() {
     let rejected = |reason, change: fn(&mut Fixture) -> io::Result<()>| {
-        let mut fixture = Fixture::new("stopped", "3.7");
+        let mut fixture = of_etcd("stopped", "3.7");
         change(&mut fixture).expect("changed");
         fixture.assert_rejected(15, reason);
     };
@@ -198,7 +158,7 @@ fn an_incomplete_or_mixed_directory_is_left_alone() {
 
 #[test]
 fn wal_corruption_never_hides_an_unapplied_entry() {
-    let fixture = Fixture::new("behind", "3.7");
+    let fixture = of_etcd("behind", "3.7");
     let intact = fs::read(fixture.segment()).expect("readable");
     let len = intact.iter().rposition(|byte| *byte != 0).expect("records") + 9;
     let segments = wal::segments(&fixture.config.wal_dir).expect("readable");
@@ -217,7 +177,7 @@ fn wal_corruption_never_hides_an_unapplied_entry() {
 
 #[test]
 fn nothing_is_converted_while_etcd_holds_one_of_its_locks() {
-    let fixture = Fixture::new("stopped", "3.7");
+    let fixture = of_etcd("stopped", "3.7");
     let lock = FileLock::try_new(File::open(fixture.db()).expect("a file")).expect("free");
     fixture.assert_rejected(13, "locked");
     drop(lock);
@@ -229,26 +189,7 @@ fn nothing_is_converted_while_etcd_holds_one_of_its_locks() {
 
 #[test]
 fn child_that_is_killed_at_a_step() {
-    let Ok(argument) = std::env::var(CHILD) else { return };
-    let (step, top) = argument.split_once(' ').expect("a step and a directory");
-    steps::plan(Some((step.parse().expect("a number"), Fault::Killed)));
-    convert(&config(Path::new(top))).expect("converted");
-}
-
-/// Runs a conversion with a fault injected at `step`. Returns whether that step was reached.
-fn interrupt(fixture: &Fixture, step: u64, happens: Fault) -> bool {
-    if happens == Fault::Full {
-        steps::plan(Some((step, happens)));
-        let result = convert(&fixture.config);
-        steps::plan(None);
-        return result.is_err();
-    }
-    let mut child = Command::new(std::env::current_exe().expect("the test binary"));
-    child.args(["--exact", "convert::tests::child_that_is_killed_at_a_step"]);
-    let output = child.env(CHILD, format!("{step} {}", fixture.top.path().display())).output();
-    let output = output.expect("it runs");
-    assert!(matches!(output.status.code(), Some(0 | 9)), "{output:?}");
-    !output.status.success()
+    run_child(convert);
 }
 
 #[test]
@@ -256,12 +197,12 @@ fn after_a_crash_at_any_step_etcd_has_all_its_data_or_cannot_start_and_cored_con
     for happens in [Fault::Killed, Fault::Full] {
         let mut commits = [0; 2];
         for step in 0.. {
-            let mut fixture = Fixture::new("restored", "3.7");
+            let mut fixture = of_etcd("restored", "3.7");
             if happens == Fault::Full {
-                fixture = fixture.with_wal_dir();
+                fixture = fixture.with_wal_dir("member/wal");
             }
             let original = fixture.files();
-            let is_interrupted = interrupt(&fixture, step, happens);
+            let is_interrupted = fixture.interrupt(convert, CHILD, step, happens);
             let is_committed = !data_dir::has_etcd_db(&fixture.config.member_dir());
             assert!(fixture.db().exists() && (is_committed || fixture.has(&original)), "{step}");
             commits[usize::from(is_committed)] += 1;

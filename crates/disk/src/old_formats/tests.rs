@@ -1,9 +1,8 @@
 //! The data directories are those of real releases; see `tests/releases`.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use bytes::Bytes;
 use cored_config::Config;
@@ -18,26 +17,13 @@ use cored_store::types::{KeyRange, LeaseId, Revision};
 use super::history::History;
 use super::lanes::{LaneRecord, OldLane};
 use super::{convert_checkpoint, convert_layout, records};
+use crate::conversion_fixture::{Fixture, run_child};
 use crate::data_dir::{DataDirectory, IDENTITY};
-use crate::files::names;
-use crate::files::steps::{self, Fault};
+use crate::files::steps::Fault;
 use crate::verify::verify;
 use crate::{Error, staging};
 
-const CHILD: &str = "CORED_TEST_OLD_FORMATS";
-
-struct Fixture {
-    top: tempfile::TempDir,
-    config: Config,
-}
-
-fn config(top: &Path) -> Config {
-    let mut flags = vec![format!("--data-dir={}/old.etcd", top.display())];
-    if top.join("logs").exists() {
-        flags.push(format!("--wal-dir={}/logs", top.display()));
-    }
-    cored_config::read(flags, [], 2).expect("valid flags").0
-}
+const CHILD: &str = "old_formats::tests::child_that_is_killed_at_a_step";
 
 /// The steps of a startup.
 fn convert(config: &Config) -> Result<(), Error> {
@@ -47,38 +33,16 @@ fn convert(config: &Config) -> Result<(), Error> {
     convert_checkpoint(config).map(drop)
 }
 
+fn of_release(minor: u8) -> Fixture {
+    Fixture::unpack(&format!("../../tests/releases/0.{minor}.0.tar.gz"), "old.etcd")
+}
+
 impl Fixture {
-    fn new(minor: u8) -> Fixture {
-        let top = tempfile::tempdir().expect("a temporary directory");
-        let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-        let file = File::open(format!("{root}/tests/releases/0.{minor}.0.tar.gz"));
-        let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file.expect("a fixture")));
-        archive.unpack(top.path()).expect("unpacked");
-        Fixture { config: config(top.path()), top }
-    }
-
-    /// For a directory of 0.2.
-    fn with_wal_dir(self) -> Fixture {
-        fs::rename(self.config.data_dir.join("wal"), self.top.path().join("logs")).expect("moved");
-        Fixture { config: config(self.top.path()), top: self.top }
-    }
-
     /// The checksum of each file that the old release needs.
-    fn files(&self) -> BTreeMap<PathBuf, u32> {
-        let mut found = BTreeMap::new();
-        let mut paths = vec![self.top.path().to_owned()];
-        while let Some(path) = paths.pop() {
-            paths.extend(names(&path).expect("readable").iter().map(|name| path.join(name)));
-            if !path.ends_with("member") && !path.ends_with("lock") {
-                found.extend(fs::read(&path).map(|bytes| (path, crc32c::crc32c(&bytes))));
-            }
-        }
-        found
-    }
-
-    fn has(&self, files: &BTreeMap<PathBuf, u32>) -> bool {
-        let now = self.files();
-        files.iter().all(|(path, crc)| now.get(path) == Some(crc))
+    fn needed_files(&self) -> BTreeMap<PathBuf, u32> {
+        let mut files = self.files();
+        files.retain(|path, _| !path.ends_with("member") && !path.ends_with("lock"));
+        files
     }
 
     /// Verifies the converted directory, and describes its IDs, its control state and its versions.
@@ -96,28 +60,7 @@ impl Fixture {
 
 #[test]
 fn child_that_is_killed_at_a_step() {
-    let Ok(argument) = std::env::var(CHILD) else { return };
-    let (step, top) = argument.split_once(' ').expect("a step and a directory");
-    steps::plan(Some((step.parse().expect("a number"), Fault::Killed)));
-    convert(&config(Path::new(top))).expect("converted");
-}
-
-/// Runs a conversion with a fault at `step`. Returns whether that step was reached.
-fn interrupt(fixture: &Fixture, step: u64, fault: Fault) -> bool {
-    if fault == Fault::Full {
-        steps::plan(Some((step, fault)));
-        let result = convert(&fixture.config);
-        let is_reached = steps::taken() > step;
-        steps::plan(None);
-        assert!(is_reached || result.is_ok(), "{result:?}");
-        return is_reached;
-    }
-    let mut child = Command::new(std::env::current_exe().expect("the test binary"));
-    child.args(["--exact", "old_formats::tests::child_that_is_killed_at_a_step"]);
-    let output = child.env(CHILD, format!("{step} {}", fixture.top.path().display())).output();
-    let output = output.expect("it runs");
-    assert!(matches!(output.status.code(), Some(0 | 9)), "{output:?}");
-    !output.status.success()
+    run_child(convert);
 }
 
 /// Returns the number of steps.
@@ -127,8 +70,8 @@ fn crash_at_each_step(fault: Fault, make: impl Fn() -> Fixture) -> u64 {
     let expected = reference.contents();
     for step in 0.. {
         let fixture = make();
-        let original = fixture.files();
-        let is_interrupted = interrupt(&fixture, step, fault);
+        let original = fixture.needed_files();
+        let is_interrupted = fixture.interrupt(convert, CHILD, step, fault);
         let is_flat = fixture.config.data_dir.join(IDENTITY).exists();
         assert!(!is_flat || fixture.has(&original), "the old release can start at step {step}");
         convert(&fixture.config).unwrap_or_else(|error| panic!("step {step}: {error}"));
@@ -143,16 +86,16 @@ fn crash_at_each_step(fault: Fault, make: impl Fn() -> Fixture) -> u64 {
 #[test]
 fn after_a_crash_at_any_step_a_conversion_has_the_same_result() {
     for fault in [Fault::Killed, Fault::Full] {
-        assert!(crash_at_each_step(fault, || Fixture::new(2)) > 20);
-        assert!(crash_at_each_step(fault, || Fixture::new(3)) > 10);
-        assert!(crash_at_each_step(fault, || Fixture::new(4)) > 4);
+        assert!(crash_at_each_step(fault, || of_release(2)) > 20);
+        assert!(crash_at_each_step(fault, || of_release(3)) > 10);
+        assert!(crash_at_each_step(fault, || of_release(4)) > 4);
     }
-    assert!(crash_at_each_step(Fault::Killed, || Fixture::new(2).with_wal_dir()) > 20);
+    assert!(crash_at_each_step(Fault::Killed, || of_release(2).with_wal_dir("wal")) > 20);
 }
 
 /// Moves a member's data to where 0.5 has staged it.
 fn staged_in(name: &str) -> Fixture {
-    let fixture = Fixture::new(5);
+    let fixture = of_release(5);
     let member = fixture.config.member_dir();
     let staged = member.join(name).join("member");
     fs::create_dir_all(&staged).expect("made");
@@ -186,14 +129,14 @@ fn an_exchange_of_data_that_an_old_release_has_committed_is_completed() {
 #[test]
 fn corrupt_or_missing_old_data_is_never_converted() {
     let rejected = |minor, code, change: &dyn Fn(&Path)| {
-        let fixture = Fixture::new(minor);
+        let fixture = of_release(minor);
         let data_dir = &fixture.config.data_dir;
         change(&if minor <= 2 { data_dir.clone() } else { fixture.config.member_dir() });
-        let before = fixture.files();
+        let before = fixture.needed_files();
         let verified = verify(data_dir, None).expect_err("it is not intact");
         let converted = convert(&fixture.config).expect_err("it is not intact");
         assert_eq!([verified.code(), converted.code()], [code; 2], "{verified}; {converted}");
-        assert_eq!(fixture.files(), before);
+        assert_eq!(fixture.needed_files(), before);
     };
     let flip = |path: PathBuf, at: usize| {
         let mut bytes = fs::read(&path).expect("readable");
@@ -215,7 +158,7 @@ fn corrupt_or_missing_old_data_is_never_converted() {
 #[test]
 fn nothing_is_converted_while_the_old_release_runs() {
     for minor in [2, 3] {
-        let fixture = Fixture::new(minor);
+        let fixture = of_release(minor);
         let Config { data_dir, .. } = &fixture.config;
         let member = if minor == 2 { data_dir.clone() } else { fixture.config.member_dir() };
         let _lock = crate::data_dir::lock(&member).expect("free");
