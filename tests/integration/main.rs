@@ -72,6 +72,7 @@ mod tenants;
 mod terms;
 mod tls;
 mod unread_keys;
+mod unsupported_data;
 mod upgrade;
 mod waiting;
 mod watcher_limit;
