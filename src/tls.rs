@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use cored_config::tls::Tls;
+use cored_config::tls::{CertificateFilter, Tls};
 use cored_config::{Config, Url};
 use cored_net::tls::{self, Server};
 
@@ -12,7 +12,7 @@ use crate::failure::Failure;
 /// certificate on first startup, and verifies none.
 pub(crate) fn for_peers(config: &Config) -> Result<Tls, Failure> {
     let given = config.peer_tls.clone();
-    let tls = if given.auto {
+    let mut tls = if given.auto {
         let hosts: Vec<_> = config.listen_peer_urls.iter().map(|url| url.host.clone()).collect();
         let directory = config.data_dir.join("fixtures/peer");
         let pair = Some(tls::make_self_signed(&directory, &hosts, given.auto_years)?);
@@ -25,8 +25,22 @@ pub(crate) fn for_peers(config: &Config) -> Result<Tls, Failure> {
         // Read the files now so that invalid ones fail at startup. They are re-read for each
         // connection.
         tls::member(&tls)?;
+        tls.admits_only_servers = could_admit_clients(config)?;
     }
     Ok(tls)
+}
+
+/// Whether only its use tells a member's certificate from a client's: they have the same CA, and no names
+/// are listed. A member dials with its server certificate, unless the flags give it a second one.
+fn could_admit_clients(config: &Config) -> Result<bool, Failure> {
+    let Tls { trusted_ca_file, allowed, client_pair, .. } = &config.peer_tls;
+    let (Some(peers), Some(clients)) = (trusted_ca_file, &config.client_tls.trusted_ca_file) else {
+        return Ok(false);
+    };
+    if *allowed != CertificateFilter::All || client_pair.is_some() {
+        return Ok(false);
+    }
+    Ok(tls::share_authority(peers, clients)?)
 }
 
 /// Validates the configured certificates without writing anything. Must run before an etcd

@@ -6,10 +6,13 @@ use std::path::Path;
 use std::process::Command;
 
 use cored_config::tls::Pair;
-use rcgen::SerialNumber;
+use cored_config::tls::Tls;
+use cored_engine::timeouts::Timeouts;
+use rcgen::{ExtendedKeyUsagePurpose, SerialNumber};
 
 use crate::common::certificates::{Authority, connect, get_status_line, tunnel};
 use crate::common::cluster::Cluster;
+use crate::common::wait::wait_until;
 use crate::common::{self, Process, READY, Server, ServerSetup, ctl};
 use crate::conditions::wait_for_condition;
 
@@ -130,6 +133,80 @@ fn a_half_finished_rotation_of_the_ca_is_reported_while_the_connections_are_open
     }
     let (Ok(status) | Err(status)) = ctl::run(&cluster.ports(), &["status"]);
     assert!(status.contains("--peer-trusted-ca-file"), "{status}");
+}
+
+#[test]
+fn a_client_of_a_shared_ca_cannot_connect_as_a_member() {
+    let directory = common::directory();
+    let [shared, other] = ["shared", "other"].map(|name| Authority::new(directory.path(), name));
+    let own = shared.issue("member");
+    let nameless = shared.issue_with("nameless", |it| it.subject_alt_names.clear());
+    let client = shared.issue_with("client", |it| {
+        it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    });
+    let admitted = |of_clients: &Authority| {
+        let place = ServerSetup::new();
+        let clients = format!("http://127.0.0.1:{0},https://127.0.0.1:{0}", place.client);
+        let url = format!("https://127.0.0.1:{}", place.peer);
+        let mut command = place.command();
+        command
+            .args(tls_flags("", &own, &of_clients.file))
+            .args(["--listen-client-urls", &clients]);
+        command.args(tls_flags("peer-", &own, &shared.file)).args(["--listen-peer-urls", &url]);
+        command.args(["--initial-advertise-peer-urls", &url, "--name=m"]);
+        let process = Process::spawn(command.arg(format!("--initial-cluster=m={url}")));
+        assert!(process.output.wait_for(READY, 0), "{}", process.output.text());
+        [&own, &nameless, &client].map(|pair| {
+            let trusted_ca_file = Some(shared.file.clone());
+            let tls = Tls { pair: Some(pair.clone()), trusted_ca_file, ..Tls::default() };
+            let timeouts = Timeouts { handshake_ms: 60_000, hello_ms: 60_000, ..<_>::default() };
+            cored_peer::fetch_cluster_info(std::slice::from_ref(&url), &tls, timeouts).is_ok()
+        })
+    };
+    assert_eq!(admitted(&shared), [true, false, false]);
+    assert_eq!(admitted(&other), [true; 3]);
+}
+
+fn issue_serial(authority: &Authority, serial: u64) -> Pair {
+    let name = format!("serial{serial}");
+    authority.issue_with(&name, |it| it.serial_number = Some(SerialNumber::from(serial)))
+}
+
+/// Nobody connects after the revocation, so only the member itself can find it.
+#[test]
+fn a_revoked_client_loses_its_open_connection() {
+    let place = ServerSetup::new();
+    let authority = Authority::new(place.directory.path(), "authority");
+    let port = place.client;
+    let mut flags = tls_flags("", &authority.issue("server"), &authority.file);
+    flags.push(flag("client-crl-file", &authority.revoke(&[])));
+    flags.push(format!("--listen-client-urls=https://127.0.0.1:{port}"));
+    let _server = Server::start_in(place, |command| _ = command.args(&flags));
+    let mut open = [1, 2]
+        .map(|serial| connect(port, &authority.client(Some(&issue_serial(&authority, serial)))));
+    let mut served = || open.each_mut().map(|it| get_status_line(it, "/version").is_ok());
+    assert_eq!(served(), [true, true]);
+    authority.revoke(&[1]);
+    wait_until("only the revoked client is disconnected", || served() == [false, true]);
+    assert_eq!(served(), [false, true]);
+}
+
+#[test]
+fn a_revoked_member_loses_its_open_connections() {
+    let directory = common::directory();
+    let authority = Authority::new(directory.path(), "authority");
+    let list = authority.revoke(&[]);
+    let cluster = Cluster::start_with("https", |at| {
+        let own = issue_serial(&authority, at as u64 + 1);
+        let mut flags = tls_flags("peer-", &own, &authority.file);
+        // The revoked member does not cooperate.
+        flags.extend((at != 2).then(|| flag("peer-crl-file", &list)));
+        flags
+    });
+    cluster.wait_equal();
+    authority.revoke(&[3]);
+    wait_until("it is cut off", || cluster.status(2)["leader"].is_null());
+    cluster.leader(&[0, 1]);
 }
 
 #[test]

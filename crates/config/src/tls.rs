@@ -27,6 +27,8 @@ pub struct Tls {
     /// Whether a peer must connect from an address listed in its certificate. Off for clients and
     /// with `--peer-skip-client-san-verification`.
     pub check_address: bool,
+    /// Whether whoever connects needs a certificate that a server could use too. No flag sets this.
+    pub admits_only_servers: bool,
     pub min: Version,
     pub max: Version,
     /// `--cipher-suites`, by their Go names. Empty allows all.
@@ -45,6 +47,7 @@ impl Default for Tls {
             auto: false,
             auto_years: 1,
             check_address: false,
+            admits_only_servers: false,
             min: Version::Tls12,
             max: Version::Tls13,
             cipher_suites: Vec::new(),
@@ -184,6 +187,7 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
         allowed: allowed(values, is_peer)?,
         auto_years,
         check_address: is_peer && !values.boolean("peer-skip-client-san-verification"),
+        admits_only_servers: false,
         min,
         max,
         cipher_suites,

@@ -87,8 +87,10 @@ impl Connection {
     pub(super) fn secure(&mut self, tls: &Tls, host: &str) -> Result<(), Error> {
         let config = tls::member(tls)?;
         let deadline = after(self.timeouts.handshake_ms);
-        self.session =
-            Some(tls::connect(config, host, &mut DeadlineSocket { tcp: &self.tcp, deadline })?);
+        let mut socket = DeadlineSocket { tcp: &self.tcp, deadline };
+        let mut session = tls::connect(config, host, &mut socket)?;
+        session.watch_revocations(tls);
+        self.session = Some(session);
         self.expect_hello();
         Ok(())
     }

@@ -9,6 +9,7 @@ use cored_conditions::{Finding, Kind, of_member};
 use cored_config::Config;
 use cored_net::tls::{self, Validity};
 
+use crate::failure::Failure;
 use crate::tls::{check_certificates, own_certificates};
 
 const DAY_S: i64 = 86_400;
@@ -64,7 +65,10 @@ pub(super) fn look(config: &Config) -> Vec<Finding> {
     let now_s = (cored_os::unix_ms() / 1000).cast_signed();
     let mut found: Vec<Finding> =
         files.into_iter().filter_map(|(file, periods)| of_file(&file, periods, now_s)).collect();
-    if let Err(failure) = check_certificates(config) {
+    // Open connections must notice a revocation even if nobody connects, or another file is unusable.
+    let reloaded = [&config.client_tls, &config.peer_tls].map(tls::reload_revocations);
+    let reloaded = reloaded.into_iter().try_for_each(|result| result.map_err(Failure::from));
+    if let Err(failure) = check_certificates(config).and(reloaded) {
         let cause = format!("{} cannot load its certificates: {failure}", of_member().member());
         found.push(Finding::new(Kind::CertificateUnusable, cause));
     }

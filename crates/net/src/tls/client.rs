@@ -17,7 +17,7 @@ use rustls::{
 use super::algorithms::{provider, versions};
 use super::certificate::Certificate;
 use super::chain::{Purpose, Roots};
-use super::files::Revoked;
+use super::revocation::Revoked;
 use super::{Error, Session, fault, files, hosts};
 
 /// Which server certificates are accepted.

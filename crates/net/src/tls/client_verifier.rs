@@ -9,9 +9,10 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
 use super::algorithms::provider;
-use super::certificate::Certificate;
+use super::certificate::{Certificate, invalid};
 use super::chain::{Purpose, Roots};
-use super::files::Revoked;
+use super::names::Name;
+use super::revocation::Revoked;
 use super::{Error, fault, files, hosts};
 
 #[derive(Debug)]
@@ -20,6 +21,7 @@ pub(super) struct ClientVerifier {
     algorithms: WebPkiSupportedAlgorithms,
     revoked: Revoked,
     allowed: CertificateFilter,
+    admits_only_servers: bool,
 }
 
 impl ClientVerifier {
@@ -33,8 +35,15 @@ impl ClientVerifier {
             algorithms: provider(tls).signature_verification_algorithms,
             revoked: Revoked::load(tls)?,
             allowed: tls.allowed.clone(),
+            admits_only_servers: tls.admits_only_servers,
         }))
     }
+}
+
+/// Whether a server could present `leaf`.
+fn can_serve(leaf: &Certificate<'_>) -> bool {
+    let has_host = leaf.names.iter().any(|name| matches!(name, Name::Dns(_) | Name::Ip(_)));
+    has_host && leaf.extended_key_usage.as_ref().is_none_or(|usage| usage.any || usage.server_auth)
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -53,6 +62,13 @@ impl ClientCertVerifier for ClientVerifier {
         let verify = || {
             self.roots.verify(&leaf, &others, Purpose::Client, now, &self.algorithms)?;
             self.revoked.check(&leaf, &others)?;
+            if self.admits_only_servers && !can_serve(&leaf) {
+                return Err(invalid(
+                    "it is a client's, because it names no host or lacks the extended key usage \
+                     serverAuth, and its CA signs both clients and members. If it is a member's, \
+                     list the members in --peer-cert-allowed-cn",
+                ));
+            }
             hosts::check_allowed(&leaf, &self.allowed)
         };
         verify()

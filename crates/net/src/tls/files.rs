@@ -7,8 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use cored_config::tls::{Pair, Tls};
-use rustls::CertificateError;
+use cored_config::tls::Pair;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -176,34 +175,19 @@ pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
     Ok(roots)
 }
 
-/// The serial numbers of revoked certificates. As in etcd, the issuer is not compared.
-#[derive(Debug, Default)]
-pub(super) struct Revoked(HashSet<Vec<u8>>);
-
-impl Revoked {
-    pub(super) fn load(tls: &Tls) -> Result<Revoked, Error> {
-        match &tls.crl_file {
-            Some(path) => revoked_serials(path).map(Revoked),
-            None => Ok(Revoked::default()),
-        }
-    }
-
-    /// Fails if any of the certificates that the other side has presented is revoked.
-    pub(super) fn check(
-        &self,
-        leaf: &Certificate<'_>,
-        intermediates: &[Certificate<'_>],
-    ) -> Result<(), CertificateError> {
-        let mut all = intermediates.iter().chain([leaf]);
-        if all.any(|it| self.0.contains(it.x509.raw_serial())) {
-            return Err(CertificateError::Revoked);
-        }
-        Ok(())
-    }
+/// Whether the bundles at the two paths have a CA in common.
+pub fn share_authority(one: &Path, other: &Path) -> Result<bool, Error> {
+    let ones = chain(one)?;
+    let others = chain(other)?;
+    let others = parse_all(&others);
+    let is_shared = |ca: &Certificate<'_>| {
+        others.iter().any(|it| it.x509.public_key().raw == ca.x509.public_key().raw)
+    };
+    Ok(parse_all(&ones).iter().any(is_shared))
 }
 
 /// Reads one CRL in DER, or any number in PEM.
-fn revoked_serials(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
+pub(super) fn revoked_serials(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
     let bytes = read(path)?;
     let mut lists: Vec<CertificateRevocationListDer<'_>> = Vec::new();
     if CertificateRevocationList::from_der(&bytes)

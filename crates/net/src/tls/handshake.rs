@@ -327,6 +327,8 @@ impl AcceptedConnection {
         }
         let name = server.identify(connection).map_err(io::Error::other)?;
         let connection = self.connection.take().expect("just used");
-        Ok(Some(Box::new(Session::new((*connection).into(), name))))
+        let mut session = Box::new(Session::new((*connection).into(), name));
+        session.watch_revocations(server.settings());
+        Ok(Some(session))
     }
 }

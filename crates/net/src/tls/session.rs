@@ -7,15 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use cored_config::tls::Tls;
 use rustls::Connection;
 
 use super::certificate::Certificate;
+use super::revocation::RevocationWatch;
 use super::{CertificateFault, source_address};
 
 #[derive(Debug)]
 pub struct Session {
     connection: Connection,
     common_name: Option<Arc<str>>,
+    revocations: Option<RevocationWatch>,
     has_peer_closed: bool,
     /// What `open` has received since it last returned data.
     incomplete_bytes: usize,
@@ -26,7 +29,27 @@ impl Session {
         // No limit is needed: the caller bounds its writes, and `seal` drains the buffer
         // immediately.
         connection.set_buffer_limit(None);
-        Session { connection, common_name, has_peer_closed: false, incomplete_bytes: 0 }
+        Session {
+            connection,
+            common_name,
+            revocations: None,
+            has_peer_closed: false,
+            incomplete_bytes: 0,
+        }
+    }
+
+    /// Makes all reads and writes fail once the list of `tls` revokes the other side's certificate.
+    pub fn watch_revocations(&mut self, tls: &Tls) {
+        self.revocations = RevocationWatch::of(tls);
+    }
+
+    fn check_revocation(&mut self) -> io::Result<()> {
+        let Some(revocations) = &mut self.revocations else { return Ok(()) };
+        let presented = self.connection.peer_certificates().unwrap_or_default();
+        revocations.check(presented).map_err(|_| {
+            let text = "the other side's certificate has been revoked";
+            io::Error::new(ErrorKind::PermissionDenied, text)
+        })
     }
 
     /// The client certificate's common name, or `None` without `--client-cert-auth`.
@@ -63,8 +86,9 @@ impl Session {
     }
 
     /// Decrypts `sealed` and appends the result to `plain`. With an empty `sealed`, appends any
-    /// data that arrived with the end of the handshake. Fails on a protocol violation.
+    /// data that arrived with the end of the handshake. Fails on a protocol violation or a revocation.
     pub fn open(&mut self, mut sealed: &[u8], plain: &mut BytesMut) -> io::Result<()> {
+        self.check_revocation()?;
         loop {
             let mut reader = self.connection.reader();
             // An error means that there are no more decrypted bytes for now.
@@ -94,6 +118,7 @@ impl Session {
         buffer: &mut [u8],
     ) -> io::Result<usize> {
         loop {
+            self.check_revocation()?;
             match self.connection.reader().read(buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 // The socket closed without `close_notify`, for example because the process was
@@ -109,9 +134,10 @@ impl Session {
     /// records.
     ///
     /// # Errors
-    /// The connection must be closed: the peer violated the protocol, or a TLS 1.2 key has reached
-    /// its safe record limit. TLS 1.3 rekeys automatically.
+    /// The connection must be closed: the peer violated the protocol or was revoked, or a TLS 1.2 key
+    /// has reached its safe record limit. TLS 1.3 rekeys automatically.
     pub fn seal(&mut self, plain: &[u8], sealed: &mut Vec<u8>) -> io::Result<()> {
+        self.check_revocation()?;
         self.connection.writer().write_all(plain)?;
         self.write(sealed);
         Ok(())
