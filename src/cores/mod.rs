@@ -16,6 +16,7 @@ use cored_disk::disk_reserve::{DiskReserve, LogReserve};
 use cored_disk::logs::{self, CoreLog};
 use cored_disk::pacing::DiskPacer;
 use cored_engine::memory::MemoryPlan;
+use cored_engine::memory::entry_bytes_max;
 use cored_engine::request::{Error, Request};
 use cored_engine::{CoreMessage, Engine, EngineSettings, Setup};
 use cored_frontend::{Incoming, Meters};
@@ -85,9 +86,8 @@ async fn live(
     events: Sender<Event>,
 ) -> Result<(), cored_wal::Error> {
     let core = setup.engine.core;
-    let CoreSetup { log, mesh, mut links_setup, incoming, background, reserve, .. } = setup;
-    links_setup.limit_unsent((shared.plan.peers / 2 / u64::from(shared.config.cores)) as usize);
-    let links = Links::new(links_setup);
+    let CoreSetup { log, mesh, links_setup, incoming, background, reserve, .. } = setup;
+    let links = new_links(shared, links_setup);
     let queue = new_queue(&shared.identity);
     let metrics = Arc::clone(&shared.metrics[usize::from(core.0)]);
     let engine = Engine::new(setup.engine);
@@ -148,6 +148,13 @@ async fn live(
         on_exit: Some(Box::new(move |event| drop(exit_events.send(event)))),
     })
     .await
+}
+
+fn new_links(shared: &Shared, mut setup: LinksSetup) -> Links {
+    setup.limit_unsent((shared.plan.peers / 2 / u64::from(shared.config.cores)) as usize);
+    let memory = shared.memory.clone();
+    setup.limit_received(move || entry_bytes_max(memory.get().plan.stored) as usize);
+    Links::new(setup)
 }
 
 fn new_queue(identity: &Identity) -> Rc<RequestQueue> {

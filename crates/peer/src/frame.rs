@@ -107,6 +107,12 @@ impl FrameBuffer {
         }
     }
 
+    /// The length of the next payload, once its head has arrived and is intact.
+    pub(super) fn next_len(&self) -> Option<usize> {
+        let (len, _) = self.head().ok()??;
+        Some(len)
+    }
+
     /// Returns the next frame's payload if it is complete. After an error, the rest of the stream
     /// is unusable.
     pub(super) fn next(&mut self) -> Result<Option<&[u8]>, CorruptFrame> {

@@ -52,6 +52,15 @@ pub fn has_met_etcd(error: &io::Error) -> bool {
     matches!(error.get_ref().and_then(|it| it.downcast_ref()), Some(Error::Etcd))
 }
 
+/// Whether [`fetch_cluster_info`] has failed because nothing responded in time.
+pub fn has_timed_out(error: &io::Error) -> bool {
+    match error.get_ref().and_then(|it| it.downcast_ref()) {
+        Some(Error::Silent) => true,
+        Some(Error::Io(error)) => error.kind() == io::ErrorKind::TimedOut,
+        _ => false,
+    }
+}
+
 /// The hello that asks for the membership. An HTTP server, such as etcd, would wait for the end of its
 /// first line. So the session, which this kind does not use, consists of line ends, and such a server
 /// responds immediately.

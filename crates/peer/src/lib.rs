@@ -79,7 +79,7 @@ pub use applicant::ApplicantPort;
 pub use checkpoint::{CheckpointClient, CheckpointServer, Route};
 pub use cored_handshake::{Applicant, ClusterInfo, InitAction, InitError, PeerState};
 pub use init::{InitCall, InitData, InitReply, InitRequest};
-pub use join::{fetch_cluster_info, fetch_peer_state, has_met_etcd};
+pub use join::{fetch_cluster_info, fetch_peer_state, has_met_etcd, has_timed_out};
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 pub use recheck::recheck_certificates;
@@ -138,6 +138,7 @@ pub fn start(
         list: Arc::clone(&list),
         peers: peers.clone(),
         entries_bytes_max: outgoing::UNSENT_BYTES_MAX,
+        entry_limit: Arc::new(|| usize::MAX),
     };
     Ok((0..cores).map(setup).collect())
 }

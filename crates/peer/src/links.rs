@@ -19,7 +19,7 @@ use super::checkpoint::Route;
 use super::connect::Connector;
 use super::error::{Cause, Diagnosis};
 use super::events::{Event, EventQueues};
-use super::incoming::Incoming;
+use super::incoming::{EntryLimit, Incoming};
 use super::invitations::Invitations;
 use super::link::Link;
 use super::listen::Acceptor;
@@ -43,6 +43,7 @@ pub struct LinksSetup {
     pub(super) list: Arc<MemberList>,
     pub(super) peers: Vec<Peer>,
     pub(super) entries_bytes_max: usize,
+    pub(super) entry_limit: EntryLimit,
 }
 
 /// One core's connections. The default is for a member that never has peers.
@@ -325,6 +326,9 @@ impl Links {
                     let own = of_member().member();
                     let cause = format!("{member} has sent an invalid message to {own}: {error}");
                     of_member().note(Finding::about(Kind::PeerRejected, member, cause));
+                } else if error.kind() == io::ErrorKind::OutOfMemory {
+                    let member = setup.named(member);
+                    tracing::warn!(member, %error, "closed a member's connection; raise the memory limit");
                 }
                 setup.lost(member, error);
             }
@@ -364,7 +368,8 @@ impl Links {
                     !is_replaced
                 });
                 to.data.notify_reachable();
-                match Incoming::new(core, connection, Arc::clone(&to.counts)) {
+                let entry_limit = Arc::clone(&setup.entry_limit);
+                match Incoming::new(core, connection, Arc::clone(&to.counts), entry_limit) {
                     Ok(from) => self.from.push(from),
                     Err(error) => setup.lost(member, &error),
                 }
@@ -413,6 +418,11 @@ impl LinksSetup {
     /// Lowers the bytes of log entries that may wait for each peer's socket, and again in it.
     pub fn limit_unsent(&mut self, bytes: usize) {
         self.entries_bytes_max = self.entries_bytes_max.min(bytes);
+    }
+
+    /// Rejects the frames that are too large for an entry of at most `entry_bytes_max()`.
+    pub fn limit_received(&mut self, entry_bytes_max: impl Fn() -> usize + Send + Sync + 'static) {
+        self.entry_limit = Arc::new(entry_bytes_max);
     }
 
     fn link(&self, peer: &Peer, version: Release) -> Link {

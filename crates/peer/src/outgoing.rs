@@ -43,7 +43,7 @@ use super::peer::{ConnectorEvent, Peer};
 use super::socket::Connection;
 
 /// A frame is closed once it exceeds this size, so that the receiver can start processing it.
-const FRAME_BYTES: usize = 1 << 20;
+pub(super) const FRAME_BYTES: usize = 1 << 20;
 
 /// Larger messages are not sent. The largest message is a log entry that holds a turn's records,
 /// one of which can write up to `REQUEST_BYTES_MAX`.

@@ -102,7 +102,7 @@ pub fn write_bytes_max(stored_bytes_max: u64, stored_bytes: u64) -> u64 {
 
 /// The size of the largest log entry that a member with this budget is sent. A member must receive an
 /// entry before it can charge it, and it could take a larger one not even without any data.
-pub(crate) fn entry_bytes_max(stored_bytes_max: u64) -> u64 {
+pub fn entry_bytes_max(stored_bytes_max: u64) -> u64 {
     let bytes_max = revision_bytes_max(stored_bytes_max, 0) / COPIES_PER_REVISION;
     bytes_max.max(2 * ORDINARY_WRITE_BYTES)
 }

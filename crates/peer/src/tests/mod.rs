@@ -1,6 +1,7 @@
 //! Tests of members talking over loopback sockets, including peers that violate the protocol.
 
 mod backlog;
+mod large;
 mod one_way;
 mod removal;
 mod tls;
