@@ -29,6 +29,7 @@ mod exit_codes;
 mod expensive_inputs;
 mod failing_disks;
 mod follow;
+mod forced_cluster;
 mod full_disk;
 mod identity;
 mod impostor;

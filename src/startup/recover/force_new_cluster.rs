@@ -6,18 +6,22 @@
 //! normally.
 //!
 //! The flag is rejected if another member responds: the others would continue without this one, and
-//! clients would see two clusters. The new cluster has its own incarnation ID, so its members and
-//! the old ones reject each other.
+//! clients would see two clusters. That includes a member of another incarnation, which may have been
+//! forced first, and one that is starting, perhaps with this flag too. The new cluster has its own
+//! incarnation ID, so its members and the old ones reject each other.
 //!
 //! The flag acts only if the previous startup did not have it. Suppose that it stays in the
 //! configuration while new members join, and that all of them are later stopped. If this member then
-//! started first and removed the others again, there would be two clusters.
+//! started first and removed the others again, there would be two clusters. For the same reason, it
+//! does not act on the first startup after a restore of several members.
 
+use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use cored_client::{Client, Down, Reason, Settings, probe_peer};
 use cored_config::Config;
 use cored_disk::data_dir::DataDirectory;
+use cored_disk::old_formats;
 use cored_net::tls;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
@@ -39,7 +43,15 @@ pub(super) fn is_due(config: &Config, data_dir: &DataDirectory) -> Result<bool, 
     }
     // As in etcd, the flag has no effect on a member's first startup.
     if config.force_new_cluster && data_dir.has_data() {
-        return Ok(true);
+        let identity = data_dir.identity();
+        let is_restored = identity.logs.is_empty() && !old_formats::was_flat(&config.data_dir);
+        if !is_restored || identity.configuration.members.len() <= 1 {
+            return Ok(true);
+        }
+        tracing::warn!(
+            "--force-new-cluster is ignored, because this member has not run with this data yet. \
+             Remove the flag. To continue alone, use `coredctl recover`"
+        );
     }
     data_dir.note_force_flag(config.force_new_cluster)?;
     Ok(false)
@@ -49,12 +61,9 @@ pub(super) fn is_due(config: &Config, data_dir: &DataDirectory) -> Result<bool, 
 /// older copy.
 pub(super) fn check(config: &Config, members: &Members) -> Result<(), Failure> {
     let others: Vec<_> = members.others().map(|member| format!("{:016x}", member.id)).collect();
-    let incarnation = members.configuration.incarnation;
-    let is_same = |theirs: u64| theirs == incarnation || theirs == 0 || incarnation == 0;
     let responds = |member: &&pb::Member| match peers::cluster_info(config, &member.peer_ur_ls) {
-        Ok(found) => {
-            found.cluster_id == members.cluster_id && is_same(found.configuration.incarnation)
-        }
+        Ok(found) => found.cluster_id == members.cluster_id,
+        Err(error) if cored_peer::has_timed_out(&error) && is_listening(member) => true,
         Err(_) => responds_otherwise(config, members.cluster_id, member),
     };
     if let Some(member) = members.others().find(responds) {
@@ -72,6 +81,14 @@ pub(super) fn check(config: &Config, members: &Members) -> Result<(), Failure> {
          the revision instead"
     );
     Ok(())
+}
+
+/// A member opens its peer port before it reads its data, and responds there only afterwards. So of two
+/// that are forced concurrently, at least one sees the other.
+fn is_listening(member: &pb::Member) -> bool {
+    let hosts = member.peer_ur_ls.iter().filter_map(|url| Some(url.split_once("://")?.1));
+    let mut addresses = hosts.flat_map(|host| host.to_socket_addrs()).flatten();
+    addresses.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())
 }
 
 /// Whether a member that did not complete the handshake runs nevertheless: it rejects this member's

@@ -14,7 +14,7 @@ use cored_engine::checkpoint_format::Manifest;
 use cored_store::mvcc::checkpoint::{Contents, ValueSettings};
 
 use super::blocks::{BlockSource, VisitError, unreadable};
-use super::flat::FlatDirectory;
+use super::flat::{self, FlatDirectory};
 use super::interrupted;
 use super::manifest::OldManifest;
 use crate::checkpoints::{
@@ -34,7 +34,8 @@ use crate::{Error, logs, sizing};
 /// unless the disk has failed after the conversion was committed.
 pub fn convert_layout(config: &Config) -> Result<bool, Error> {
     if !data_dir::has_flat_layout(&config.data_dir) {
-        return interrupted::finish(config).map(|()| false);
+        interrupted::finish(config)?;
+        return flat::reject_without_identity(config).map(|()| false);
     }
     FlatDirectory::open(&config.data_dir, &config.wal_dir)?.convert(config)?;
     Ok(true)

@@ -40,6 +40,26 @@ use crate::{Error, identity, sizing};
 /// The name of the old identity file after the switch.
 const CONVERTED_IDENTITY: &str = "identity.converted";
 
+/// Whether `data_dir` was converted from this layout.
+pub fn was_flat(data_dir: &Path) -> bool {
+    data_dir.join(CONVERTED_IDENTITY).exists()
+}
+
+/// Fails if the directory has logs of this layout that were never converted, and no identity for them. It
+/// would otherwise count as empty.
+pub(super) fn reject_without_identity(config: &Config) -> Result<(), Error> {
+    let path = &config.data_dir;
+    let wal = path.join("wal");
+    let is_converted = config.member_dir().exists() || was_flat(path);
+    let names = crate::files::names(&wal).unwrap_or_default();
+    let has_logs = names.iter().any(|name| cored_wal::segment::parse_name(name).is_some());
+    if has_logs && !is_converted && config.wal_dir != wal {
+        let why = "it has the logs of cored 0.1 or 0.2, and no identity".into();
+        return Err(Error::NotOurs { path: path.clone(), why });
+    }
+    Ok(())
+}
+
 /// A locked directory, whose checkpoint's manifest and logs have been read.
 pub(super) struct FlatDirectory {
     path: PathBuf,

@@ -32,3 +32,4 @@ mod tests;
 pub use backup::ConvertedBackup;
 pub use directory::{convert_checkpoint, convert_layout};
 pub(crate) use directory::{read_any_manifest, verify};
+pub use flat::was_flat;

@@ -127,6 +127,17 @@ fn an_exchange_of_data_that_an_old_release_has_committed_is_completed() {
 }
 
 #[test]
+fn old_logs_without_an_identity_are_not_an_empty_directory() {
+    for minor in [1, 2] {
+        let fixture = of_release(minor);
+        for name in [IDENTITY, "member"] {
+            let _ = fs::remove_file(fixture.config.data_dir.join(name));
+        }
+        assert!(matches!(convert(&fixture.config), Err(Error::NotOurs { .. })), "0.{minor}");
+    }
+}
+
+#[test]
 fn corrupt_or_missing_old_data_is_never_converted() {
     let rejected = |minor, code, change: &dyn Fn(&Path)| {
         let fixture = of_release(minor);
