@@ -50,6 +50,9 @@ const CERTIFICATE_USER: Status = Status::fixed(
      it takes over, use a password or the endpoints of the other cluster",
 );
 
+const UNCONFIRMED: &str = "this cluster follows another one, and forwards no calls until that one \
+     has shown that it trusts all CAs of --trusted-ca-file";
+
 /// Metadata that stops the source from identifying a call by the connection's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Anonymization {
@@ -123,6 +126,12 @@ impl ProxiedCall {
         let path = method.path();
         let session = proxy.connections.session(client);
         let metadata = async {
+            if super::handshake::is_proxy_blocked() {
+                return Err(Error::Status {
+                    code: Code::Unavailable as u32,
+                    message: UNCONFIRMED.into(),
+                });
+            }
             let mut metadata: Vec<_> =
                 metadata.iter().map(|(name, value)| (*name, value.as_str())).collect();
             if !has_token {

@@ -125,6 +125,7 @@ pub(super) fn check_clients(config: &Config) -> Result<(), Failure> {
     let Some(service) = config.follow.as_deref().filter(|it| it.presents_certificate()) else {
         return Ok(());
     };
+    standby::handshake::block_proxy();
     match standby::handshake::check(&discovery::settings(service), &config.client_tls) {
         // The member may have the only copy of the data, so it starts, and reports a condition.
         Ok(()) | Err(standby::Error::Handshake { .. }) => Ok(()),

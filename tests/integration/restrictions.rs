@@ -9,6 +9,7 @@ use cored_config::tls::Pair;
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
 use rcgen::{ExtendedKeyUsagePurpose, SerialNumber};
+use serde_json::json;
 
 use crate::common::certificates::{Authority, connect, get_status_line, tunnel};
 use crate::common::cluster::Cluster;
@@ -71,6 +72,9 @@ fn standby_admits_only_clients_of_its_source(binary: &Path) {
     let mut command = place.command();
     guard(&mut command);
     assert_does_not_start(&mut command, "foreign");
+    let elsewhere = common::directory();
+    write_bundle(&ours, &[&Authority::new(elsewhere.path(), "authority")]);
+    assert_does_not_start(&mut command, "which the source does not trust");
 
     write_bundle(&ours, &[&authority]);
     tunnel(place.client, secure, &authority.client(Some(&follower)));
@@ -78,8 +82,11 @@ fn standby_admits_only_clients_of_its_source(binary: &Path) {
     standby.put("key", "value");
     write_bundle(&ours, &[&authority, &foreign]);
     wait_for_condition(standby.port(), "access_unrestricted");
+    let put = || standby.call("/v3/kv/put", &json!({ "key": common::http::b64("key") })).0;
+    assert_eq!(put(), 503);
 
     write_bundle(&ours, &[&authority]);
+    wait_until("it forwards again", || put() == 200);
     write_bundle(&theirs, &[&authority, &foreign]);
     source.process.kill();
     source.restart_with(|command| {

@@ -60,6 +60,9 @@ pub(super) fn run(config: &Config) {
         let Targets { peers, is_standby } = targets().clone();
         let of_peers = peers.iter().filter_map(|peer| of_peer(config, peer));
         let source = if is_standby { of_source(config) } else { None };
+        if is_standby && standby::handshake::is_proxy_blocked() {
+            interval = RETRY_INTERVAL;
+        }
         for finding in source.into_iter().chain(of_peers) {
             of_member().note(finding);
             interval = RETRY_INTERVAL;
