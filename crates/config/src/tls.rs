@@ -261,7 +261,12 @@ fn allowed(values: &Values, is_peer: bool) -> Result<CertificateFilter, Error> {
     let side = if is_peer { "peer" } else { "client" };
     let common = values.list(&format!("{side}-cert-allowed-cn"));
     let hosts = values.list(&format!("{side}-cert-allowed-hostname"));
+    // A list that is built from unset variables consists of commas.
+    let has_comma = |kind| values.text(&format!("{side}-cert-allowed-{kind}")).contains(',');
     match (common.is_empty(), hosts.is_empty()) {
+        (true, true) if has_comma("cn") || has_comma("hostname") => {
+            Err(Error::NoEffect { setting: "a list of allowed names", why: "its items are empty" })
+        }
         (true, true) => Ok(CertificateFilter::All),
         (false, true) => Ok(CertificateFilter::CommonNames(common)),
         (true, false) => Ok(CertificateFilter::Hostnames(hosts)),

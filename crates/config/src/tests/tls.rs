@@ -136,6 +136,13 @@ fn words(flags: &str) -> Vec<&str> {
 }
 
 #[test]
+fn a_list_of_empty_names_is_an_error() {
+    for flag in ["--client-cert-allowed-hostname=,", "--peer-cert-allowed-cn=,"] {
+        assert!(invalid(&[flag]).contains("its items are empty"), "{flag}");
+    }
+}
+
+#[test]
 fn a_certificate_from_a_public_ca_is_not_enough() {
     for (flags, names) in [
         (format!("{CLIENT_TLS} --client-cert-auth"), "--client-cert-allowed-hostname=a"),
