@@ -195,7 +195,7 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
 }
 
 /// Fails if a setting that restricts clients would not be applied. `is_secure` says whether any of their
-/// listeners uses TLS. A listener for metrics does not count, because it serves no keys.
+/// listeners for gRPC uses TLS. One for metrics or HTTP does not count, because gRPC would stay open.
 pub(super) fn check_client_restrictions(tls: &Tls, is_secure: bool) -> Result<(), Error> {
     let demands = [
         (tls.client_cert_auth, "--client-cert-auth"),
@@ -206,8 +206,7 @@ pub(super) fn check_client_restrictions(tls: &Tls, is_secure: bool) -> Result<()
         (tls.allowed != CertificateFilter::All, "the list of allowed client names"),
     ];
     if !is_secure {
-        let why =
-            "no client URL uses TLS. Put https:// into --listen-client-urls, or remove the setting";
+        let why = "no client URL uses TLS for gRPC. Put https:// into --listen-client-urls, or remove the setting";
         reject_any(&[demands, filters].concat(), why)
     } else if !tls.requires_certificate() {
         reject_any(&filters, "clients need no certificate. Add --trusted-ca-file")

@@ -110,7 +110,7 @@ pub(super) fn config(
     {
         return Err(Error::PeerCertificate(url.to_string().replace("https://", "")));
     }
-    tls::check_client_restrictions(&client_tls, client_urls().any(Url::is_secure))?;
+    tls::check_client_restrictions(&client_tls, listen_client_urls.iter().any(Url::is_secure))?;
     let follow = discovery::source(values)?;
     if follow.as_deref().is_some_and(Service::presents_certificate)
         && let Some(url) = client_urls().find(|url| !client_tls.guards(url))

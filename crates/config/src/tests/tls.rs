@@ -61,7 +61,8 @@ fn tls_flag_errors_match_etcd() {
 #[test]
 fn client_and_peer_tls_flags_are_separate() {
     let config = config(&[
-        "--listen-client-http-urls=https://127.0.0.1:1",
+        "--listen-client-urls=https://127.0.0.1:1",
+        "--advertise-client-urls=https://127.0.0.1:1",
         "--trusted-ca-file=ca",
         "--cert-file=c",
         "--key-file=k",
@@ -83,6 +84,7 @@ fn client_and_peer_tls_flags_are_separate() {
 const CLIENT_TLS: &str = "--listen-client-urls=https://127.0.0.1:1,http://127.0.0.1:2 \
     --advertise-client-urls=https://a:1 --cert-file=c --key-file=k";
 const METRICS_TLS: &str = "--listen-metrics-urls=https://127.0.0.1:1 --cert-file=c --key-file=k";
+const HTTP_TLS: &str = "--listen-client-http-urls=https://127.0.0.1:1 --cert-file=c --key-file=k";
 const PEER_PAIR: &str = "--peer-cert-file=c --peer-key-file=k";
 const PEER_URLS: &str = "--listen-peer-urls=https://127.0.0.1:3,http://127.0.0.1:4";
 
@@ -110,6 +112,7 @@ fn a_restriction_that_would_not_apply_is_an_error() {
     for (base, restrictions, why) in [
         ("--cert-file=c --key-file=k", [client_filters, client_demands].concat(), "no client URL"),
         (METRICS_TLS, [client_filters, client_demands].concat(), "no client URL"),
+        (HTTP_TLS, [client_filters, client_demands].concat(), "no client URL"),
         (CLIENT_TLS, client_filters.into(), "clients need no certificate"),
         ("--name=a", of_peers.clone(), "no peer URL"),
         (PEER_PAIR, of_listeners, "no peer URL"),
