@@ -64,7 +64,6 @@ async fn call<C: Call>(client: &Client, request: &C) -> Result<C::Response, Erro
     loop {
         match client.call(request).await {
             Err(error) if !error.is_rejection() && Instant::now() < deadline => {
-                client.prepare_retry(&error, true);
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             result => return result,

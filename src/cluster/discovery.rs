@@ -92,10 +92,11 @@ fn named(
     let mut found = Vec::new();
     let mut last = None;
     for dns::Target { host, port } in targets {
-        let addresses = match resolve(&host, port) {
+        // The target of an SRV record is an absolute name.
+        let addresses = match dns::resolve(&format!("{host}.:{port}")) {
             Ok(addresses) => addresses,
             Err(error) => {
-                last = Some(error);
+                last = Some(format!("{host}: {error}"));
                 continue;
             }
         };

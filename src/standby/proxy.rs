@@ -354,7 +354,7 @@ async fn exchange(
             requests.poll_recv(cx).map(|request| Ok(RelayEvent::Request(request)))
         });
         // If sending a response fails, the client has disconnected, and this future is dropped.
-        match next.await.inspect_err(|error| source.note_failure(stream, error)) {
+        match next.await.inspect_err(|error| _ = source.note_failure(stream, error)) {
             Ok(RelayEvent::Request(Some(message))) => {
                 pending.update(|count| count + 1);
                 stream.send_encoded(&message, false);

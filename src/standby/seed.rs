@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use cored_client::{Client, ClusterIdentity, revisions, runtime, snapshot};
+use cored_client::{Client, ClusterIdentity, Outage, revisions, runtime, snapshot};
 use cored_config::Config;
 use cored_disk::backup::{Backup, etcd, native};
 use cored_disk::files;
@@ -29,9 +29,21 @@ use super::error::Error;
 /// thread.
 pub(crate) fn copy(config: &Config, client: &Client) -> Result<(), Error> {
     let runtime = runtime()?;
+    let mut outage = Outage::default();
     loop {
         tracing::info!("copying the source");
-        let file = runtime.block_on(snapshot(client, &config.data_dir))?;
+        let file = match runtime.block_on(snapshot(client, &config.data_dir)) {
+            // A source that has never responded is more likely to be a wrong flag.
+            Err(Error::Source(error)) if error.is_outage() && client.has_met_cluster() => {
+                let retry = outage.note_failure(&error.to_string());
+                if retry.is_new {
+                    tracing::warn!(%error, "cannot copy the source now; retrying");
+                }
+                std::thread::sleep(retry.delay);
+                continue;
+            }
+            file => file?,
+        };
         let is_native = checkpoint_format::Snapshot::has_magic(&file);
         let mut source = client.pin().get();
         if !is_native && source.incarnation == 0 {

@@ -23,7 +23,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::connection::{ASKS_STANDBY, Connection};
-use super::{Call as _, Client, ClusterIdentity, Credentials, Error, RETRY_DELAY, unary};
+use super::transport::{Dialer, until_avoided};
+use super::{Call as _, Client, Credentials, Error, RETRY_DELAY, unary};
 
 /// Needs no credentials and no quorum, in cored as in etcd.
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
@@ -55,7 +56,7 @@ impl Client {
         let race = Race {
             passed: watch::Sender::new(0),
             errors: RefCell::new(order.iter().map(|_| None).collect()),
-            was_pinned: self.pin.get() != ClusterIdentity::default(),
+            was_pinned: self.has_met_cluster(),
         };
         let start = |(place, index): (usize, &usize)| Box::pin(self.attempt(&race, place, *index));
         let mut attempts: Vec<_> = order.iter().enumerate().map(start).collect();
@@ -95,7 +96,7 @@ impl Client {
         };
         loop {
             let avoided = async {
-                self.until_avoided(index).await;
+                until_avoided(self.avoided.clone(), index).await;
                 Err(Error::Silent)
             };
             let connected = async {
@@ -120,11 +121,11 @@ impl Client {
                 let mut errors = race.errors.borrow_mut();
                 errors[place] = None;
                 let is_rejection =
-                    |it: &&Option<Error>| it.as_ref().is_some_and(Error::is_rejection);
+                    |it: &&Option<Error>| it.as_ref().is_some_and(|error| !error.is_outage());
                 let have_others_rejected = errors.iter().filter(is_rejection).count() + 1 == count;
                 let is_of_cluster =
                     !race.was_pinned && !matches!(error, Error::OtherCluster { .. });
-                if error.is_rejection() && (have_others_rejected || is_of_cluster) {
+                if !error.is_outage() && (have_others_rejected || is_of_cluster) {
                     return Err(error);
                 }
                 errors[place] = Some(error);
@@ -146,9 +147,14 @@ impl Client {
     }
 
     pub(super) async fn dial(&self, index: usize) -> Result<Connection, Error> {
-        let endpoint = self.endpoint(&self.settings.endpoints[index])?;
-        let avoided = self.until_avoided(index);
-        Connection::open(endpoint, &self.settings, self.window_bytes, &self.pin, avoided).await
+        let dialer = Dialer {
+            endpoint: self.endpoint(&self.settings.endpoints[index])?,
+            settings: self.settings.clone(),
+            window_bytes: self.window_bytes,
+            avoided: self.avoided.clone(),
+            index,
+        };
+        Connection::open(dialer, &self.pin).await
     }
 
     /// Gets a token, and checks the cluster ID of a server that has not stated its identity.
@@ -162,7 +168,7 @@ impl Client {
                     self.pin.check(self.pin.get().unstated(cluster_id))?;
                 }
                 // This user may not ask, so the first response has to tell.
-                Err(Error::Status { .. }) => {}
+                Err(error @ Error::Status { .. }) if !error.is_proxy_failure() => {}
                 Err(error) => return Err(error),
             }
             connection.checks_headers = true;
@@ -196,7 +202,7 @@ fn is_closed(error: &Option<Error>) -> bool {
     matches!(error, Some(Error::Connect(cause)) if cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Makes the first call of a connection, to which any status is a response. It comes before the
+/// Makes the first call of a connection, to which any status of a member is a response. It comes before the
 /// login, so that another cored gets no password. Returns whether the member has a leader.
 async fn greet(connection: &mut Connection) -> Result<bool, Error> {
     let metadata = [("hasleader", "true")].into_iter();
@@ -206,7 +212,7 @@ async fn greet(connection: &mut Connection) -> Result<bool, Error> {
     connection.states_identity = stream.has_stated_identity();
     match response {
         Ok(_) => Ok(true),
-        Err(error @ Error::Status { .. }) => Ok(!error.is_transient()),
+        Err(error @ Error::Status { .. }) if !error.is_proxy_failure() => Ok(!error.is_transient()),
         Err(error) => Err(error),
     }
 }

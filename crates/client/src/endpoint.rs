@@ -7,15 +7,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cored_net::dns;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::Error;
+use super::page::Head;
 
 /// The delay between the attempts to connect to a host's addresses that RFC 8305 recommends.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -81,11 +83,9 @@ impl Endpoint {
         if let Some(path) = &self.unix_socket {
             return self.secure(UnixStream::connect(path).await?).await;
         }
-        let (host, port) = self.host_and_port();
-        let address = format!("{host}:{port}");
         let socket = match &self.proxy {
-            Some(proxy) => proxy.tunnel(&address).await?,
-            None => connect(lookup_host(address).await?, None).await?,
+            Some(proxy) => proxy.tunnel(&self.address).await?,
+            None => connect(lookup_host(&self.address).await?, None).await?,
         };
         self.set_up(socket).await
     }
@@ -110,16 +110,20 @@ impl Endpoint {
 
     /// The name that the server certificate must be valid for.
     pub fn tls_name(&self) -> Result<ServerName<'static>, Error> {
-        let host = self.host_and_port().0.trim_matches(['[', ']']);
+        let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
+        // A final dot matters only for the lookup. Certificates and SNI have none.
+        let host = host.trim_matches(['[', ']']).trim_end_matches('.');
         let name = self.server_name.as_deref().unwrap_or(host).to_owned();
         name.try_into().map_err(|_| Error::Endpoint(self.address.clone()))
     }
+}
 
-    fn host_and_port(&self) -> (&str, &str) {
-        let (host, port) = self.address.rsplit_once(':').unwrap_or((&self.address, ""));
-        // Names from DNS records end with a dot.
-        (host.trim_end_matches('.'), port)
+async fn lookup_host(address: &str) -> io::Result<impl Iterator<Item = SocketAddr> + use<>> {
+    if let Ok(address) = address.parse::<SocketAddr>() {
+        return Ok(vec![address].into_iter());
     }
+    let address = address.to_owned();
+    Ok(tokio::task::spawn_blocking(move || dns::resolve(&address)).await??.into_iter())
 }
 
 /// Connects to whichever of a host's addresses accepts first. An attempt starts when an earlier one has
@@ -165,31 +169,34 @@ impl Proxy {
         let failed = |error| io::Error::other(format!("the proxy at {address}: {error}"));
         let mut socket =
             connect(lookup_host(address).await.map_err(failed)?, None).await.map_err(failed)?;
-        let status = self.request(&mut socket, to).await.map_err(failed)?;
-        let text = format!("the proxy at {address} responds to a request for {to} with {status:?}");
-        match status.split(' ').nth(1).and_then(|code| code.parse().ok()) {
-            Some(200..300) => Ok(socket),
-            // The server may be restarting.
-            Some(500..600) => Err(io::Error::other(text).into()),
+        let Head { status, reason, .. } = self.request(&mut socket, to).await.map_err(failed)?;
+        let text =
+            format!("the proxy at {address} responds to a request for {to} with {status} {reason}");
+        match status {
+            200..300 => Ok(socket),
+            // The proxy is busy, or the server may be restarting.
+            429 | 500..600 => Err(io::Error::other(text).into()),
             _ => Err(Error::Endpoint(text)),
         }
     }
 
-    /// Returns the status line. It reads no byte beyond the headers, since those are the server's.
-    async fn request(&self, socket: &mut TcpStream, to: &str) -> io::Result<String> {
+    /// It reads no byte beyond the head, since those are the server's.
+    async fn request(&self, socket: &mut TcpStream, to: &str) -> io::Result<Head> {
         let mut request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n");
         if let Some(authorization) = &self.authorization {
             request += &format!("Proxy-Authorization: {authorization}\r\n");
         }
         socket.write_all((request + "\r\n").as_bytes()).await?;
         let mut response = Vec::new();
-        while !response.ends_with(b"\r\n\r\n") {
-            if response.len() == RESPONSE_BYTES_MAX {
-                return Err(io::Error::other("its response is too long"));
-            }
+        while response.len() < RESPONSE_BYTES_MAX {
             response.push(socket.read_u8().await?);
+            if response.ends_with(b"\n")
+                && let Some(head) = Head::parse(&response)?
+            {
+                return Ok(head);
+            }
         }
-        Ok(String::from_utf8_lossy(&response).lines().next().unwrap_or_default().to_owned())
+        Err(io::Error::other("its response is too long"))
     }
 }
 

@@ -10,6 +10,7 @@
 //! - `turns`: limits how many clients connect at the same time
 //! - `pin`: the cluster to which a client belongs
 //! - `connection`: gRPC over a single connection
+//! - `transport`: replaces the connections that a proxy closes gracefully
 //! - `endpoint`: addresses and sockets
 //! - `fields`: reads a large message one field at a time
 //! - `flags`: the flags and `ETCDCTL_…` variables that name a cluster and a user
@@ -33,6 +34,7 @@ mod probe;
 pub mod revisions;
 mod settings;
 pub mod snapshot;
+mod transport;
 mod turns;
 
 use std::cell::{Cell, RefCell};
@@ -43,7 +45,7 @@ use cored_proto::etcdserverpb::watch_request::RequestUnion;
 use cored_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use connect::Login;
@@ -51,12 +53,15 @@ use connection::{ASKS_STANDBY, Connection};
 pub use connection::{Stream, frame};
 pub use cored_config::discovery::Credentials;
 pub use cored_proto::call::{
-    Call, ClusterIdentity, Down, Error, RANGE_STREAM, Reason, Response, UNAVAILABLE,
+    Call, ClusterIdentity, Down, Error, Outage, RANGE_STREAM, Reason, Response, UNAVAILABLE,
 };
 pub use endpoint::{ChooseProxy, Endpoint, Proxy, Socket};
+pub use page::Page;
 pub use pin::ClusterPin;
 pub use probe::probe_peer;
 pub use settings::Settings;
+pub use transport::Avoided;
+use transport::timed_out;
 pub use turns::Turns;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -67,9 +72,6 @@ const LOGINS_MAX: usize = 10;
 
 /// The default flow-control window of a call, sized for high-latency links.
 const WINDOW_BYTES: u32 = 4 << 20;
-
-/// For each endpoint, whether it must not be used. If that is all of them, calls fail.
-pub type Avoided = watch::Receiver<Vec<bool>>;
 
 /// A cluster client that uses one connection at a time.
 pub struct Client {
@@ -127,6 +129,8 @@ impl Client {
     /// Connects, and returns a client that never reconnects. What one of its calls has found out
     /// about the server thus holds for the later ones, even if a copy of the cluster with the same
     /// identity takes its address. The next session prefers another endpoint.
+    ///
+    /// A proxy chooses a server for each call anyway, so a session outlasts its GOAWAY.
     pub async fn session(&self) -> Result<Client, Error> {
         let login = self.connect_any(Instant::now() + self.settings.command_timeout).await?;
         let held = Some(login.connection.clone());
@@ -145,17 +149,9 @@ impl Client {
         self.avoided.as_ref().is_some_and(|it| it.borrow().get(index) == Some(&true))
     }
 
-    /// Completes once the endpoint with this index is avoided.
-    fn until_avoided(&self, index: usize) -> impl Future<Output = ()> + use<> {
-        let avoided = self.avoided.clone();
-        async move {
-            if let Some(mut avoided) = avoided
-                && avoided.wait_for(|it| it.get(index) == Some(&true)).await.is_ok()
-            {
-                return;
-            }
-            std::future::pending().await
-        }
+    /// Whether a server has said which cluster it belongs to.
+    pub fn has_met_cluster(&self) -> bool {
+        self.pin.get() != ClusterIdentity::default()
     }
 
     /// A client of whichever cluster responds at `endpoint`, for commands that examine each endpoint.
@@ -192,8 +188,17 @@ impl Client {
                 None => Ok(responded.await),
             };
             let error = match response {
-                Ok(Err(error)) if self.prepare_retry(&error, C::IS_READ) => error,
-                Ok(done) => return done,
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(error)) => {
+                    // After a proxy has lost its server, a session could reach another one.
+                    let ends_session = self.held.is_some() && error.is_proxy_failure();
+                    let is_repeatable = C::IS_READ && !ends_session || stream.is_unprocessed;
+                    let may_succeed = self.note_failure(&stream, &error);
+                    if !may_succeed || error.is_transient() && !is_repeatable {
+                        return Err(error);
+                    }
+                    error
+                }
                 Err(_) => {
                     // Its member may have lost its quorum, or be paused.
                     self.note_failure(&stream, &Error::Silent);
@@ -213,7 +218,7 @@ impl Client {
     /// Unlike [`Client::call`], it fails as soon as the member is unavailable or rejects a new token.
     pub async fn read_without_retries<C: Call>(&self, read: &C) -> Result<C::Response, Error> {
         let response = timeout(self.settings.command_timeout, self.read_once(read)).await;
-        response.map_err(connection::timed_out)?
+        response.map_err(timed_out)?
     }
 
     /// Starts a streaming call. Fails if no endpoint is reachable within `command_timeout`, or if
@@ -244,41 +249,39 @@ impl Client {
         self.start(path, Some(metadata), deadline).await
     }
 
-    /// Returns whether a call should be retried after `error`. If so, drops the connection so that
-    /// the retry uses a new one.
-    pub fn prepare_retry(&self, error: &Error, is_read: bool) -> bool {
-        let (is_transient, is_token) = match error {
-            error if error.is_transient() => (is_read, false),
-            // The token may have expired or predate a change of the users, or authentication may just
-            // have been enabled. Either way the call was not executed.
-            Error::Status { message, .. } if self.settings.credentials.is_some() => {
-                let auth_errors =
-                    ["invalid auth token", "revision of auth store is old", "user name is empty"];
-                let message = message.strip_prefix("etcdserver: ");
-                (false, message.is_some_and(|message| auth_errors.contains(&message)))
+    /// Returns whether a call might succeed on another endpoint, or with a new token, after `stream`
+    /// has failed with `error`. The next call then gets that, unless the client has reconnected since
+    /// `stream` began. If several calls on one connection fail together, the client therefore
+    /// switches endpoints only once.
+    pub fn note_failure(&self, stream: &Stream, error: &Error) -> bool {
+        let is_current = self.open.borrow().as_ref().is_some_and(|it| it.connection.has(stream));
+        if error.is_transient() {
+            if is_current {
+                self.move_on();
             }
-            _ => (false, false),
-        };
-        if is_transient {
-            self.move_on();
+            return true;
         }
-        if is_token {
+        let needs_login = self.needs_login(error);
+        if needs_login && is_current {
             self.open.replace(None);
         }
-        is_transient || is_token
+        needs_login
     }
 
-    /// Moves on to the next endpoint if `stream` failed with a transient error and still belongs to
-    /// the current connection. If several calls on one connection fail together, the client
-    /// therefore switches endpoints only once.
-    pub fn note_failure(&self, stream: &Stream, error: &Error) {
-        let is_current = self.open.borrow().as_ref().is_some_and(|it| it.connection.has(stream));
-        if error.is_transient() && is_current {
-            self.move_on();
-        }
+    /// Whether the token has expired or predates a change of the users, or authentication has just
+    /// been enabled. Either way the call was not executed.
+    pub fn needs_login(&self, error: &Error) -> bool {
+        const TOKEN_ERRORS: [&str; 3] = [
+            "etcdserver: invalid auth token",
+            "etcdserver: revision of auth store is old",
+            "etcdserver: user name is empty",
+        ];
+        let Error::Status { message, .. } = error else { return false };
+        self.settings.credentials.is_some() && TOKEN_ERRORS.iter().any(|it| message.ends_with(it))
     }
 
-    fn move_on(&self) {
+    /// Makes the next call prefer another endpoint. Calls in progress continue.
+    pub fn move_on(&self) {
         if self.held.is_none() {
             self.open.replace(None);
             self.next.update(|index| index + 1);
@@ -292,34 +295,44 @@ impl Client {
         metadata: Option<&[(&str, &str)]>,
         deadline: Instant,
     ) -> Result<Stream, Error> {
-        let timed_out = |_| Error::Deadline { last: None };
         loop {
-            let open = self.open.borrow().clone();
-            if let Some(Login { connection, token }) = open {
-                let started = match metadata {
-                    Some(metadata) => connection.start_with(path, metadata.iter().copied()).await,
-                    None => connection.start(path, token.as_deref()).await,
-                };
-                match started {
-                    Err(Error::Broken(_) | Error::Silent) if self.held.is_none() => {
-                        self.open.replace(None);
-                    }
-                    started => return started,
-                }
-            }
-            let _connecting =
-                timeout_at(deadline, self.connecting.lock()).await.map_err(timed_out)?;
-            if self.open.borrow().is_some() {
-                continue;
-            }
-            let login = match self.held.clone() {
-                Some(held) => {
-                    timeout_at(deadline, self.log_in(held)).await.map_err(timed_out)??
-                }
-                None => self.connect_in_turn(deadline).await?,
+            let Login { connection, token } = self.current(deadline).await?;
+            let started = match metadata {
+                Some(metadata) => connection.start_with(path, metadata.iter().copied()).await,
+                None => connection.start(path, token.as_deref()).await,
             };
-            self.open.replace(Some(login));
+            match started {
+                Err(Error::Broken(_) | Error::Silent) if self.held.is_none() => {
+                    self.open.replace(None);
+                }
+                started => return started,
+            }
         }
+    }
+
+    /// Connects, unless the current connection still accepts calls. A write that fails may have been
+    /// applied, so a caller that outlasts outages waits for this first.
+    pub async fn connect(&self) -> Result<(), Error> {
+        self.open.borrow_mut().take_if(|it| !it.connection.accepts_calls());
+        self.current(Instant::now() + self.settings.command_timeout).await.map(drop)
+    }
+
+    /// Returns the current connection. If there is none, connects and logs in.
+    async fn current(&self, deadline: Instant) -> Result<Login, Error> {
+        let late = |_| Error::Deadline { last: None };
+        if let Some(login) = self.open.borrow().clone() {
+            return Ok(login);
+        }
+        let _connecting = timeout_at(deadline, self.connecting.lock()).await.map_err(late)?;
+        if let Some(login) = self.open.borrow().clone() {
+            return Ok(login);
+        }
+        let login = match self.held.clone() {
+            Some(held) => timeout_at(deadline, self.log_in(held)).await.map_err(late)??,
+            None => self.connect_in_turn(deadline).await?,
+        };
+        self.open.replace(Some(login.clone()));
+        Ok(login)
     }
 
     /// Parses one of the endpoints, and reads the certificates if it uses TLS.
@@ -346,12 +359,12 @@ impl Client {
         Ok(endpoint)
     }
 
-    /// Fetches `path` from the first endpoint over HTTP/1. Returns the headers and body.
-    pub async fn page(&self, path: &str) -> Result<String, Error> {
+    /// Fetches `path` from the first endpoint over HTTP/1.
+    pub async fn page(&self, path: &str) -> Result<Page, Error> {
         self.page_as(path, None).await
     }
 
-    async fn page_as(&self, path: &str, token: Option<String>) -> Result<String, Error> {
+    async fn page_as(&self, path: &str, token: Option<String>) -> Result<Page, Error> {
         let mut endpoint = self.endpoint(&self.settings.endpoints[0])?;
         if let Some(config) = &mut endpoint.tls {
             config.alpn_protocols.clear();
@@ -363,7 +376,7 @@ impl Client {
             socket.write_all(head.as_bytes()).await?;
             Ok(page::read(&mut socket).await?)
         };
-        timeout(self.settings.command_timeout, get).await.map_err(connection::timed_out)?
+        timeout(self.settings.command_timeout, get).await.map_err(timed_out)?
     }
 
     /// Fetches a JSON document from the first endpoint, authenticated as this client's user.
@@ -372,12 +385,10 @@ impl Client {
             Some(_) => self.connect_first().await?.token,
             None => self.settings.token.clone(),
         };
-        let page = self.page_as(path, token).await?;
-        let (head, body) = page.split_once("\r\n\r\n").unwrap_or_default();
-        let status = head.split(' ').nth(1).unwrap_or_default();
-        let json: Option<serde_json::Value> = serde_json::from_str(body).ok();
+        let Page { status, body } = self.page_as(path, token).await?;
+        let json: Option<serde_json::Value> = serde_json::from_str(&body).ok();
         match (status, json) {
-            ("200", Some(json)) => Ok(json),
+            (200, Some(json)) => Ok(json),
             (_, Some(rejection)) if rejection["message"].is_string() => Err(Error::Status {
                 code: rejection["code"]
                     .as_u64()
@@ -385,7 +396,7 @@ impl Client {
                     .unwrap_or(2),
                 message: rejection["message"].as_str().unwrap_or_default().to_owned(),
             }),
-            _ => Err(Error::Page { path: path.to_owned(), status: status.to_owned() }),
+            _ => Err(Error::Page { path: path.to_owned(), status: status.to_string() }),
         }
     }
 }

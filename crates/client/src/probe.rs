@@ -30,7 +30,10 @@ impl Client {
         let responds = Cell::new(false);
         let greet = async {
             sleep(GREETING_DELAY).await;
-            responds.set(matches!(self.greet().await, Ok(()) | Err(Error::Status { .. })));
+            responds.set(match self.greet().await {
+                Err(error @ Error::Status { .. }) => !error.is_proxy_failure(),
+                greeted => greeted.is_ok(),
+            });
             std::future::pending().await
         };
         match timeout(within, or(self.read_once(read), greet)).await {
@@ -81,6 +84,7 @@ impl Client {
         let rejected = |reason| Down::Rejected(reason, error.to_string());
         let silent = |is_closed| Down::Silent { why: error.to_string(), is_closed };
         match &error {
+            error if error.is_proxy_failure() => silent(false),
             Error::Status { code: UNAVAILABLE, .. } => Down::NoQuorum,
             Error::Status { message, .. } if message.ends_with("for learner") => Down::NoQuorum,
             Error::Status { code, .. } if DENIALS.contains(code) => rejected(Reason::Credentials),

@@ -119,7 +119,7 @@ impl Workload {
             [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)][size];
         let memory = async |when: &str| {
             let page = client.page("/metrics").await.unwrap_or_default();
-            let mut lines = page.lines();
+            let mut lines = page.body.lines();
             let found = lines.find_map(|line| line.strip_prefix("process_resident_memory_bytes "));
             found.and_then(|bytes| bytes.trim().parse::<f64>().ok()).ok_or_else(|| {
                 let text = "Could not read process_resident_memory_bytes";

@@ -221,8 +221,7 @@ impl Run {
         };
         let page =
             page.map_err(|it| Step::Pending(format!("{endpoint} does not respond ({it})")))?;
-        let (_, body) = page.split_once("\r\n\r\n").unwrap_or_default();
-        let body: Value = serde_json::from_str(body).unwrap_or_default();
+        let body: Value = serde_json::from_str(&page.body).unwrap_or_default();
         let peer_ur_ls: Vec<String> =
             serde_json::from_value(body["peer_urls"].clone()).unwrap_or_default();
         let why = match self.peer_state(&peer_ur_ls) {

@@ -1,26 +1,26 @@
-//! `lease`, and the session that keeps a lease alive for `lock` and `elect`.
+//! `lease`.
 
 use std::ffi::{OsStr, OsString};
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Subcommand;
 use cored_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
-    ResponseHeader,
+    LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, ResponseHeader,
 };
 use prost::Message as _;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::client::{Call as _, Client, Error, Response as _, Stream};
+use crate::client::{Client, Error, Response as _};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::go;
 use crate::kv::exactly;
 use crate::print::{Format, Outcome, Printer, value};
+use crate::reconnect::Reconnect;
+use crate::renewal::Renewal;
 
 /// Manages leases.
 #[derive(Subcommand, Debug)]
@@ -146,11 +146,12 @@ async fn lease_of(client: &Client, key: &OsStr) -> Result<i64, Failure> {
     }
 }
 
-/// Renews a lease once, or until it expires or is revoked.
+/// Renews a lease once, or until it expires or is revoked. Fails if an outage outlasts its TTL.
 async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> Outcome {
-    let mut renewal = Renewal::open(client, id).await.map_err(connection)?;
+    let reconnect = Reconnect::new(client, "cannot renew the lease");
+    let mut renewal = Renewal::once(client, id).await.map_err(connection)?;
     loop {
-        let response = renewal.renew().await.map_err(connection)?;
+        let response = &renewal.response;
         let is_simple = out.format() == Format::Simple;
         match response.ttl {
             ..=0 if once => {
@@ -170,7 +171,15 @@ async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> 
         if once {
             return Ok(());
         }
-        sleep(pause(response.ttl)).await;
+        let interval = renewal.ttl() / 3;
+        sleep(interval.saturating_sub(renewal.age())).await;
+        // After a pause of this process, the server can still tell whether the lease exists.
+        let left = renewal.ttl().saturating_sub(renewal.age()).max(interval);
+        let Ok(next) = timeout(left, renewal.next(&reconnect)).await else {
+            let text = format!("lease {id:016x} was not renewed within its TTL");
+            return Err(Failure::new(Code::BadConnection, text));
+        };
+        renewal = next.map_err(connection)?;
     }
 }
 
@@ -181,11 +190,6 @@ fn id([text]: &[String; 1]) -> Result<i64, Failure> {
 
 fn connection(error: Error) -> Failure {
     Failure::call(Code::BadConnection, &error)
-}
-
-/// The interval between renewals.
-fn pause(ttl: i64) -> Duration {
-    Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }
 
 fn time_to_live(out: &Printer, response: &LeaseTimeToLiveResponse, keys: bool) -> Outcome {
@@ -251,61 +255,4 @@ fn flat(header: Option<ResponseHeader>, fields: Value) -> Value {
 fn joined(mut first: Value, mut second: Value) -> Value {
     first.as_object_mut().expect("an object").append(second.as_object_mut().expect("an object"));
     first
-}
-
-struct Renewal {
-    client: Rc<Client>,
-    id: i64,
-    stream: Stream,
-}
-
-impl Renewal {
-    async fn open(client: &Rc<Client>, id: i64) -> Result<Renewal, Error> {
-        let stream = client.open(LeaseKeepAliveRequest::PATH).await?;
-        Ok(Renewal { client: Rc::clone(client), id, stream })
-    }
-
-    /// Renews the lease once. The returned TTL is 0 if it no longer exists.
-    async fn renew(&mut self) -> Result<LeaseKeepAliveResponse, Error> {
-        loop {
-            self.stream.send(&LeaseKeepAliveRequest { id: self.id }, false);
-            match self.stream.next().await {
-                Ok(Some(response)) => return Ok(response),
-                Err(error) if !self.client.prepare_retry(&error, true) => return Err(error),
-                _ => self.stream = self.client.open(LeaseKeepAliveRequest::PATH).await?,
-            }
-        }
-    }
-}
-
-/// A lease that this process keeps alive.
-pub struct Session {
-    renewal: Renewal,
-    ttl: i64,
-    pub lease: i64,
-}
-
-impl Session {
-    pub async fn new(client: &Rc<Client>, ttl: i64) -> Result<Session, Error> {
-        let granted = client.call(&LeaseGrantRequest { ttl, id: 0 }).await?;
-        let renewal = Renewal::open(client, granted.id).await?;
-        Ok(Session { renewal, ttl: granted.ttl, lease: granted.id })
-    }
-
-    /// Keeps the lease alive. Returns once it has expired or cannot be renewed.
-    pub async fn keep(&mut self) {
-        while self.ttl > 0 {
-            sleep(pause(self.ttl)).await;
-            let timeout = Duration::from_secs(u64::try_from(self.ttl).unwrap_or_default());
-            match tokio::time::timeout(timeout, self.renewal.renew()).await {
-                Ok(Ok(response)) => self.ttl = response.ttl,
-                Ok(Err(_)) | Err(_) => return,
-            }
-        }
-    }
-
-    /// Revokes the lease, deleting its keys.
-    pub async fn end(self) -> Result<(), Error> {
-        self.renewal.client.call(&LeaseRevokeRequest { id: self.lease }).await.map(drop)
-    }
 }

@@ -10,7 +10,7 @@
 //! kv, txn, watch     key commands; paging and history read large ranges and old versions
 //! revert             undoes changes from the history
 //! event              helpers for watch events
-//! lease, lock        commands that hold or grant a lease
+//! lease, lock        commands that hold or grant a lease; renewal keeps it alive
 //! member, endpoint, cluster, users, limit, mirror, check
 //! load, report       diagnostics; metrics parses /metrics, and links shows who reaches whom
 //! init               creates a cluster of waiting members
@@ -24,6 +24,7 @@
 //! snapshot           backup commands; only save needs a running member
 //!                    save, status, restore, verify
 //!                    file  shared handling of backup files
+//! reconnect          how long-running commands outlast an outage
 //! failure            errors and exit codes
 //! terminal, process  password prompts; signals and child processes
 //! ```
@@ -52,6 +53,8 @@ mod process;
 mod progress;
 mod proxy;
 mod readable;
+mod reconnect;
+mod renewal;
 mod survey;
 mod terminal;
 
@@ -195,6 +198,9 @@ impl Command {
 }
 
 pub fn main() -> ExitCode {
+    if let Some(code) = lock::run_guard() {
+        return code;
+    }
     let name = Name::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let done = runtime.map_err(Failure::Io).and_then(|runtime| {

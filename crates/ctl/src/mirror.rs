@@ -15,11 +15,12 @@ use cored_proto::mvccpb::Event;
 use cored_proto::mvccpb::event::EventType;
 
 use crate::client::flags::{TlsFlags, credentials};
-use crate::client::{Client, Settings};
+use crate::client::{Call, Client, Settings};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::paging::Pages;
 use crate::print::Outcome;
+use crate::reconnect::Reconnect;
 use crate::watch::Feed;
 use crate::{go, kv};
 
@@ -85,7 +86,7 @@ impl MakeMirror {
         };
         let endpoints = vec![endpoint.clone()];
         let prompt = || crate::terminal::prompt_secret("Destination Password: ");
-        let destination = Client::new(Settings {
+        let destination = Rc::new(Client::new(Settings {
             tls: secure.files(&endpoints)?,
             tls_by_default: secure.is_requested(),
             server_name: None,
@@ -95,7 +96,7 @@ impl MakeMirror {
             // No client-side limit, because the source has already accepted these values.
             send_bytes_max: cored_proto::sizes::MESSAGE_BYTES_MAX,
             ..source.settings().clone()
-        });
+        }));
         if self.dest_prefix.is_empty() && !self.no_dest_prefix {
             self.dest_prefix.clone_from(&self.prefix);
         }
@@ -111,22 +112,28 @@ impl MakeMirror {
         futures_lite::future::or(self.copy(source, &destination, &total), report).await
     }
 
-    async fn copy(&self, source: Rc<Client>, destination: &Client, total: &Cell<u64>) -> Outcome {
+    async fn copy(
+        &self,
+        source: Rc<Client>,
+        destination: &Rc<Client>,
+        total: &Cell<u64>,
+    ) -> Outcome {
         let span = kv::prefix(self.prefix.clone().into());
         let mut start_revision = self.rev;
         if self.rev <= 1 {
             let mut keys = Pages::new(&source, span.clone(), 0, false);
-            while let Some(pair) = keys.next().await? {
+            let reconnect = Reconnect::new(&source, "cannot read from the source");
+            while let Some(pair) = reconnect.retry(async || keys.next().await).await? {
                 let key = self.key(&pair.key);
                 let value = pair.value;
-                destination.call(&PutRequest { key, value, ..<_>::default() }).await?;
+                write(destination, &PutRequest { key, value, ..<_>::default() }, None).await?;
                 total.set(total.get() + 1);
             }
             start_revision = keys.revision + 1;
         }
         let (key, range_end) = span;
         let request = WatchCreateRequest { key, range_end, start_revision, ..<_>::default() };
-        let mut feed = Feed::open(source, request).await?;
+        let mut feed = Feed::open_endless(source, request).await?;
         loop {
             let response = feed.next().await?;
             if response.canceled {
@@ -141,7 +148,8 @@ impl MakeMirror {
             for changes in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
                 for changes in changes.chunks(self.max_txn_ops.max(1)) {
                     let success = changes.iter().map(|event| self.change(event)).collect();
-                    destination.call(&TxnRequest { success, ..<_>::default() }).await?;
+                    let txn = TxnRequest { success, ..<_>::default() };
+                    write(destination, &txn, revision(&changes[0])).await?;
                     total.set(total.get() + changes.len() as u64);
                 }
             }
@@ -164,4 +172,16 @@ impl MakeMirror {
     fn key(&self, key: &Bytes) -> Bytes {
         [self.dest_prefix.as_bytes(), &key[self.prefix.len()..]].concat().into()
     }
+}
+
+/// Waits for the destination, and then sends `request` once. After a failure, it could still be applied
+/// later than a retry and the writes that follow, and would undo those. `revision` is the source's.
+async fn write(destination: &Rc<Client>, request: &impl Call, revision: Option<i64>) -> Outcome {
+    let reconnect = Reconnect::new(destination, "cannot reach the destination");
+    reconnect.retry(async || destination.connect().await).await?;
+    let Err(error) = destination.call(request).await else { return Ok(()) };
+    if let Some(revision) = revision {
+        eprintln!("Warning: revision {revision} may not be copied; continue with --rev={revision}");
+    }
+    Err(error.into())
 }

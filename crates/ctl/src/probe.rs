@@ -46,8 +46,7 @@ pub fn label(member: &Member) -> String {
 /// Fetches the body of `path`, or `None` on any failure.
 pub async fn page(client: &Client, path: &str) -> Option<String> {
     let page = client.page(path).await.ok()?;
-    let (head, body) = page.split_once("\r\n\r\n")?;
-    (head.split(' ').nth(1) == Some("200")).then(|| body.to_owned())
+    (page.status == 200).then_some(page.body)
 }
 
 /// A member's conditions, which it serves without a login, also while it starts. `None` if it does

@@ -1,7 +1,9 @@
 //! Termination signals and child processes.
 
+use std::ffi::OsStr;
+use std::io;
 use std::os::unix::process::ExitStatusExt as _;
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 
 use futures_lite::future::or;
 use tokio::signal::unix::{SignalKind, signal};
@@ -20,12 +22,17 @@ pub async fn stopped() -> Outcome {
 /// Runs a command without blocking the runtime, so connections stay alive. A failure carries the
 /// command's exit code.
 pub async fn run(mut command: Command) -> Outcome {
-    let executable = command.get_program().to_owned();
+    let program = command.get_program().to_owned();
     let joined = tokio::task::spawn_blocking(move || command.status()).await;
-    let status = match joined.expect("waiting for the child does not panic") {
+    outcome(&program, joined.expect("waiting for the child does not panic"))
+}
+
+/// Reports how `program` has exited, or why it did not start.
+pub fn outcome(program: &OsStr, status: io::Result<ExitStatus>) -> Outcome {
+    let status = match status {
         Ok(status) => status,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            let text = format!("exec: {executable:?}: executable file not found in $PATH");
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let text = format!("exec: {program:?}: executable file not found in $PATH");
             return Err(Failure::new(Code::Error, text));
         }
         Err(error) => return Err(Failure::new(Code::Error, error.to_string())),

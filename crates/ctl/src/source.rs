@@ -29,7 +29,7 @@ impl cored_follow::Remote for Remote<'_> {
 
 /// Whether a new feed may succeed after this error.
 pub fn is_transient(error: &FollowError) -> bool {
-    matches!(error, FollowError::Source(error) if !error.is_rejection())
+    matches!(error, FollowError::Source(error) if error.is_outage())
 }
 
 /// A cluster from which feeds are opened, one after the other.

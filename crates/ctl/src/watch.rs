@@ -5,7 +5,6 @@ use std::ffi::OsString;
 use std::io::BufRead as _;
 use std::process::Command;
 use std::rc::Rc;
-use std::time::Duration;
 
 use clap::{Args, Parser};
 use cored_proto::etcdserverpb::watch_request::RequestUnion;
@@ -16,15 +15,15 @@ use cored_proto::mvccpb::Event;
 use futures_channel::mpsc;
 use futures_lite::StreamExt as _;
 use serde_json::{Value, json};
-use tokio::time::sleep;
 
-use crate::client::{Client, Error, Response as _, Stream};
+use crate::client::{Call as _, Client, Error, Response as _};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::{Format, Outcome, Printer, value};
+use crate::reconnect::{Reconnect, Resumable};
 use crate::{go, kv, process, readable};
 
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+const UNAUTHENTICATED: u32 = 16;
 
 /// Prints changes as they happen.
 ///
@@ -70,7 +69,7 @@ impl Watch {
         let request = self.request(&from_env, has_separator)?;
         let client = Rc::new(context.client()?);
         let out = context.out;
-        let feed = Feed::open(client, request).await?;
+        let feed = Feed::open_endless(client, request).await?;
         follow(&out, feed, &self, None).await?;
         Err(Failure::new(Code::Interrupted, "watch is canceled by the server"))
     }
@@ -180,7 +179,7 @@ async fn interactive(context: Context, from_env: &[OsString]) -> Outcome {
                 let failed = failed.clone();
                 tokio::task::spawn_local(async move {
                     let followed = async {
-                        let feed = Feed::open(client, request).await?;
+                        let feed = Feed::open_endless(client, request).await?;
                         follow(&out, feed, &watch, Some(progress_requests)).await
                     };
                     if let Err(failure) = followed.await {
@@ -315,54 +314,71 @@ async fn execute(command: &[OsString], revision: i64, event: &Event) -> Outcome 
 
 /// A watch that delivers a key range's changes in order and without gaps, reconnecting as needed.
 pub struct Feed {
-    client: Rc<Client>,
     /// The request that reopens the watch after the changes received so far.
     request: WatchCreateRequest,
-    stream: Stream,
+    stream: Resumable,
 }
 
 impl Feed {
+    /// For a command that ends by itself. The feed fails after an outage of `--command-timeout`.
     pub async fn open(client: Rc<Client>, request: WatchCreateRequest) -> Result<Feed, Error> {
-        let stream = client.watch(request.clone()).await?;
-        Ok(Feed { client, request, stream })
+        Feed::open_with(Reconnect::within_command_timeout(&client), request).await
+    }
+
+    /// Returns a feed that outlasts any outage.
+    pub async fn open_endless(
+        client: Rc<Client>,
+        request: WatchCreateRequest,
+    ) -> Result<Feed, Error> {
+        Feed::open_with(Reconnect::new(&client, "cannot watch"), request).await
+    }
+
+    async fn open_with(reconnect: Reconnect, request: WatchCreateRequest) -> Result<Feed, Error> {
+        let stream =
+            Resumable::open(reconnect, WatchRequest::PATH, &create(&request), false).await?;
+        Ok(Feed { request, stream })
     }
 
     /// Returns the next response: events, a progress notification, or a final one with `canceled`
-    /// set.
+    /// set. Cancel safe.
     pub async fn next(&mut self) -> Result<WatchResponse, Error> {
         loop {
-            let error = match self.stream.next::<WatchResponse>().await {
-                Ok(Some(response)) => {
-                    let header = response.header.unwrap_or_default();
-                    if response.created && !response.canceled {
-                        // Pin the start revision, so that reopening the watch misses no changes.
-                        if self.request.start_revision == 0 {
-                            self.request.start_revision = header.revision + 1;
-                        }
-                        continue;
-                    }
-                    if let Some(kv) = response.events.last().and_then(|event| event.kv.as_ref()) {
-                        self.request.start_revision = kv.mod_revision + 1;
-                    } else if !response.canceled {
-                        let next = self.request.start_revision.max(header.revision + 1);
-                        self.request.start_revision = next;
-                    }
-                    return Ok(response);
-                }
-                Ok(None) => None,
-                Err(error) => Some(error),
+            let Some(response) = self.stream.next::<WatchResponse>().await? else {
+                self.stream.reopen(Error::Broken("the watch was closed".into()))?;
+                continue;
             };
-            if let Some(error) = error.filter(|error| !self.client.prepare_retry(error, true)) {
-                return Err(error);
+            if response.canceled {
+                let message = response.cancel_reason.clone();
+                let error = Error::Status { code: UNAUTHENTICATED, message };
+                // This succeeds only if the watch was canceled for its token.
+                if self.stream.reopen(error).is_ok() {
+                    continue;
+                }
+                return Ok(response);
             }
-            sleep(RETRY_DELAY).await;
-            self.stream = self.client.watch(self.request.clone()).await?;
+            let next = response.header().revision + 1;
+            let start = self.request.start_revision;
+            self.request.start_revision =
+                match response.events.last().and_then(|event| event.kv.as_ref()) {
+                    Some(kv) => kv.mod_revision + 1,
+                    // The changes since `start` are still to come.
+                    None if response.created && start != 0 => start,
+                    None => start.max(next),
+                };
+            self.stream.resume_with(&create(&self.request));
+            if !response.created {
+                return Ok(response);
+            }
         }
     }
 
     /// Requests a progress notification, which arrives as a response without events.
     pub fn request_progress(&mut self) {
         let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        self.stream.send(&WatchRequest { request_union: Some(request) }, false);
+        self.stream.send(&WatchRequest { request_union: Some(request) });
     }
+}
+
+fn create(request: &WatchCreateRequest) -> WatchRequest {
+    WatchRequest { request_union: Some(RequestUnion::CreateRequest(request.clone())) }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cored_engine::request::{self, Import, Request};
+use cored_proto::call::Outage;
 use cored_proto::coredpb::StandbyReport;
 use cored_proto::history;
 use cored_store::auth::Store;
@@ -20,11 +21,8 @@ use super::feed::{self, Feed, Polled, Work};
 use super::monitor::Source;
 use super::{Command, EngineReply, Environment, Error, OperatorRequest, Options, Remote, until};
 
-/// The pause between attempts that keep failing.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The pause after a first failure, and between a non-leader's checks whether it has become the leader.
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The pause between a non-leader's checks whether it has become the leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The pause while this cluster has no room. Each attempt has the source hash its data, and send the
 /// rejected revision again.
@@ -44,7 +42,7 @@ pub(super) struct Replicator<'a, E> {
     /// As of the engine's last reply.
     pub(super) record: Arc<SourceRecord>,
     /// The attempts that have failed since the last complete poll.
-    failures: u32,
+    outage: Outage,
     /// The last [`Error::NoRoom`], until the standby has moved on. Its polls succeed meanwhile.
     pub(super) no_room: Option<String>,
     /// Whether this cluster is still a standby, and its users and roles.
@@ -75,7 +73,7 @@ impl<'a, E: Environment> Replicator<'a, E> {
             epoch: 0,
             revision: Revision::ZERO,
             record: Arc::default(),
-            failures: 0,
+            outage: Outage::default(),
             no_room: None,
             follows: true,
             users: Arc::default(),
@@ -88,22 +86,12 @@ impl<'a, E: Environment> Replicator<'a, E> {
 
     /// Replicates until this cluster has taken over.
     pub(super) async fn run(&mut self, commands: &mut Receiver<OperatorRequest>) {
-        let mut last = String::new();
         while self.follows {
             let Err(error) = self.follow(commands).await else { continue };
             if !self.follows {
                 break;
             }
-            let (text, delay) = match &error {
-                Error::Own(request::Error::NoLeader) => (String::new(), FIRST_RETRY_DELAY),
-                Error::NoRoom(_) => (error.to_string(), NO_ROOM_RETRY_DELAY),
-                error if self.failures == 0 => (error.to_string(), FIRST_RETRY_DELAY),
-                error => (error.to_string(), RETRY_DELAY),
-            };
-            if text != last && !text.is_empty() {
-                tracing::warn!(error = text, "cannot follow the source now; retrying");
-            }
-            last = text;
+            let delay = self.note_failure(&error);
             self.record_failure(&error).await;
             if matches!(error, Error::NoRoom(_))
                 && self.no_room.replace(error.to_string()).is_none()
@@ -113,6 +101,20 @@ impl<'a, E: Environment> Replicator<'a, E> {
             self.wait(commands, &error, self.environment.now() + delay).await;
         }
         tracing::info!("this cluster is no longer a standby; --follow has no effect");
+    }
+
+    /// Logs a new reason for a failure. Returns the pause before the next attempt.
+    fn note_failure(&mut self, error: &Error) -> Duration {
+        if matches!(error, Error::Own(request::Error::NoLeader)) {
+            self.outage.note_success();
+            return LEADER_POLL_INTERVAL;
+        }
+        let text = error.to_string();
+        let retry = self.outage.note_failure(&text);
+        if retry.is_new && self.no_room.as_ref() != Some(&text) {
+            tracing::warn!(error = text, "cannot follow the source now; retrying");
+        }
+        if matches!(error, Error::NoRoom(_)) { NO_ROOM_RETRY_DELAY } else { retry.delay }
     }
 
     pub(super) fn state(&self) -> State {
@@ -127,14 +129,13 @@ impl<'a, E: Environment> Replicator<'a, E> {
 
     /// Tells all members that replication has diverged, has no room, or has failed more than once.
     async fn record_failure(&mut self, error: &Error) {
-        self.failures += 1;
         let progress = match error {
             Error::Diverged(reason) | Error::Compacted(reason) => {
                 Progress::Diverged(reason.clone())
             }
-            Error::Own(_) => return self.failures = 0,
+            Error::Own(_) => return,
             Error::NoRoom(_) => Progress::Failing(error.to_string()),
-            _ if self.failures == 1 => return,
+            _ if self.outage.failures() == 1 => return,
             error => Progress::Failing(error.to_string()),
         };
         if !self.record.has_diverged() && self.record.progress != progress {
@@ -152,7 +153,7 @@ impl<'a, E: Environment> Replicator<'a, E> {
     async fn record_poll(&mut self, polled: Polled) -> Result<(), Error> {
         // A fence requested by a former leader may have reached the source only now.
         self.unfence().await?;
-        self.failures = 0;
+        self.outage.note_success();
         if self.revision >= polled.latest {
             self.no_room = None;
         }

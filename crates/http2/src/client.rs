@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use percent_encoding::percent_decode;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{Connection, End, Head, Inbox, PeerLimits, Reason, RequestHead, StreamReset};
@@ -29,6 +30,9 @@ pub const PREFIX_BYTES: usize = 5;
 pub enum Error {
     #[error("{message} (code {code})")]
     Status { code: u32, message: String },
+    /// The response has this HTTP status, and no gRPC status.
+    #[error("HTTP status {0}")]
+    Http(u16),
     /// The server reset this call's stream. [`Reason::REFUSED_STREAM`] means the call never
     /// started.
     #[error("the server has reset the call: {0}")]
@@ -69,6 +73,7 @@ struct Shared {
     /// Wakes the driver task when there is output.
     sender: Cell<Option<Waker>>,
     lost: RefCell<Option<String>>,
+    has_goaway: Cell<bool>,
     last_received: Cell<Instant>,
     bytes_max: usize,
 }
@@ -104,6 +109,7 @@ impl Channel {
             connection: RefCell::new(connection),
             sender: Cell::default(),
             lost: RefCell::default(),
+            has_goaway: Cell::new(false),
             last_received: Cell::new(Instant::now()),
             bytes_max,
         });
@@ -150,6 +156,11 @@ impl Channel {
         self.with(Connection::ping);
     }
 
+    /// Whether the connection is neither lost nor being shut down.
+    pub fn accepts_calls(&self) -> bool {
+        !self.shared().connection.borrow().is_draining()
+    }
+
     pub fn open_calls(&self) -> usize {
         self.shared().connection.borrow().open_streams()
     }
@@ -182,9 +193,11 @@ impl Channel {
     }
 
     fn error(&self, StreamReset(reason): StreamReset) -> Error {
+        // The close that follows a GOAWAY does not make the outcome of these calls unknown.
+        let is_unprocessed = reason == Reason::REFUSED_STREAM && self.shared().has_goaway.get();
         match &*self.shared().lost.borrow() {
-            Some(why) => Error::Lost(why.clone()),
-            None => Error::Reset(reason),
+            Some(why) if !is_unprocessed => Error::Lost(why.clone()),
+            _ => Error::Reset(reason),
         }
     }
 }
@@ -237,10 +250,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
             let now = Instant::now();
             self.shared.last_received.set(now);
-            let received = self.shared.connection.borrow_mut().receive(now, read.filled(), inbox);
-            if let Err(error) = received {
+            let mut connection = self.shared.connection.borrow_mut();
+            if let Err(error) = connection.receive(now, read.filled(), inbox) {
                 return Poll::Ready(error.to_string());
             }
+            self.shared.has_goaway.set(connection.is_draining());
         }
     }
 
@@ -320,10 +334,6 @@ impl Call {
         self.head.as_deref()
     }
 
-    pub fn belongs_to(&self, client: &Channel) -> bool {
-        Rc::ptr_eq(&self.client.0, &client.0)
-    }
-
     pub fn accept(&mut self, bytes_max: usize) {
         self.received.bytes_max = bytes_max;
     }
@@ -371,15 +381,34 @@ impl Call {
         }
     }
 
+    /// Waits for the response's headers, unless they have arrived. Cancel safe.
+    pub async fn receive_head(&mut self) -> Result<(), Error> {
+        poll_fn(|cx| {
+            self.poll_send(cx);
+            self.poll_head(cx)
+        })
+        .await
+    }
+
+    fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        if self.incoming != Incoming::Head {
+            return Poll::Ready(Ok(()));
+        }
+        let head = ready!(self.client.with(|it| it.poll_response(self.stream, cx)));
+        let head = self.head.insert(head.map_err(|gone| self.client.error(gone))?);
+        // A response without a message can have its status in the headers.
+        if head.get("grpc-status").is_some() {
+            self.incoming = Incoming::Nothing;
+            return Poll::Ready(check_status(Some(head)));
+        }
+        self.incoming = Incoming::Body;
+        Poll::Ready(check_head(head))
+    }
+
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
         loop {
             match self.incoming {
-                Incoming::Head => {
-                    let head = ready!(self.client.with(|it| it.poll_response(self.stream, cx)));
-                    let head = head.map_err(|gone| self.client.error(gone))?;
-                    self.incoming = Incoming::Body;
-                    check_head(self.head.insert(head))?;
-                }
+                Incoming::Head => ready!(self.poll_head(cx))?,
                 Incoming::Body => {
                     let data = ready!(self.client.with(|it| it.poll_data(self.stream, cx)));
                     match data.map_err(|gone| self.client.error(gone))? {
@@ -429,17 +458,20 @@ pub fn put_prefix(out: &mut BytesMut, len: usize) {
     out.put_u32(u32::try_from(len).expect("a request is far below 4 GiB"));
 }
 
+/// Checks headers that have no gRPC status.
 fn check_head(head: &Head) -> Result<(), Error> {
-    let status = head.get(":status").unwrap_or_default();
-    if status != b"200" {
-        return Err(Error::NotGrpc(format!("HTTP status {}", String::from_utf8_lossy(status))));
+    let status = String::from_utf8_lossy(head.get(":status").unwrap_or_default());
+    let is_grpc = head.get("content-type").is_some_and(|it| it.starts_with(b"application/grpc"));
+    match status.parse() {
+        Ok(200) if is_grpc => Ok(()),
+        Ok(200) => Err(Error::NotGrpc("it has another content type".to_owned())),
+        Ok(status) => Err(Error::Http(status)),
+        Err(_) => Err(Error::NotGrpc(format!("HTTP status {status:?}"))),
     }
-    // An error before the first message carries its status in the headers.
-    if head.get("grpc-status").is_some() { check_status(Some(head)) } else { Ok(()) }
 }
 
 fn check_status(trailers: Option<&Head>) -> Result<(), Error> {
-    let decoded = |value| String::from_utf8_lossy(&crate::percent_decoded(value)).into_owned();
+    let decoded = |value| percent_decode(value).decode_utf8_lossy().into_owned();
     let text = |name: &str| trailers?.get(name).map(decoded);
     match text("grpc-status").as_deref() {
         Some("0") => Ok(()),
@@ -447,7 +479,8 @@ fn check_status(trailers: Option<&Head>) -> Result<(), Error> {
             let code = code.parse().unwrap_or(2);
             Err(Error::Status { code, message: text("grpc-message").unwrap_or_default() })
         }
-        None => Err(Error::NotGrpc("missing status".to_owned())),
+        // A proxy has lost its server during the response.
+        None => Err(Error::Lost("the response ends without a status".to_owned())),
     }
 }
 

@@ -6,21 +6,19 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs as _, UdpSocket};
 use std::time::{Duration, Instant};
 
+use resolv_conf::Config;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 
 /// Overrides the nameserver, as `IP` or `IP:PORT`.
 const NAMESERVER_VARIABLE: &str = "CORED_NAMESERVER";
 
-/// The C library's defaults and limits: the query timeout, attempts per nameserver, and number of
-/// nameservers.
-const TIMEOUT_S: usize = 5;
-const TIMEOUT_S_MAX: usize = 30;
-const ATTEMPTS: usize = 2;
-const ATTEMPTS_MAX: usize = 5;
+/// The C library's limits: the query timeout, attempts per nameserver, and number of nameservers.
+const TIMEOUT_S_MAX: u32 = 30;
+const ATTEMPTS_MAX: u32 = 5;
 const SERVERS_MAX: usize = 3;
 
 const DNS_PORT: u16 = 53;
@@ -79,6 +77,22 @@ pub fn lookup(service: &str, domain: &str) -> Result<Vec<Target>, Error> {
     query_servers(&format!("_{service}._tcp.{domain}"), query_targets)
 }
 
+/// Looks up `host:port` with the C library. A final dot makes the name absolute, so the search list
+/// does not apply. The C library would not find such a name in `/etc/hosts`, but Go does.
+pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Some((host, port)) = address.rsplit_once(':')
+        && let Some(name) = host.strip_suffix('.')
+        && let Ok(port) = port.parse()
+        && let Ok(file) = File::open("/etc/hosts")
+    {
+        let listed = addresses_in_hosts(BufReader::new(file), name);
+        if !listed.is_empty() {
+            return Ok(listed.into_iter().map(|ip| SocketAddr::new(ip, port)).collect());
+        }
+    }
+    Ok(address.to_socket_addrs()?.collect())
+}
+
 /// Looks up all names of `address`, without trailing dots. As in Go, those are the names and aliases in
 /// `/etc/hosts` or, if that file has none, the PTR records.
 pub fn reverse_lookup(address: IpAddr) -> Result<Vec<String>, Error> {
@@ -94,16 +108,26 @@ pub fn reverse_lookup(address: IpAddr) -> Result<Vec<String>, Error> {
 }
 
 fn names_in_hosts(file: impl BufRead, address: IpAddr) -> Vec<String> {
-    let mut names = Vec::new();
+    let own = hosts(file).into_iter().filter(|(listed, _)| listed.to_canonical() == address);
+    own.map(|(_, name)| name).collect()
+}
+
+fn addresses_in_hosts(file: impl BufRead, name: &str) -> Vec<IpAddr> {
+    let own = hosts(file).into_iter().filter(|(_, listed)| listed.eq_ignore_ascii_case(name));
+    own.map(|(address, _)| address).collect()
+}
+
+/// Each name and alias in a hosts file, without a final dot, after its address.
+fn hosts(file: impl BufRead) -> Vec<(IpAddr, String)> {
+    let mut found = Vec::new();
     for line in file.split(b'\n').map_while(Result::ok) {
         let line = String::from_utf8_lossy(&line);
         let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
-        let listed = words.next().and_then(|word| word.parse::<IpAddr>().ok());
-        if listed.is_some_and(|listed| listed.to_canonical() == address) {
-            names.extend(words.map(|name| name.trim_end_matches('.').to_owned()));
+        if let Some(address) = words.next().and_then(|word| word.parse::<IpAddr>().ok()) {
+            found.extend(words.map(|name| (address, name.trim_end_matches('.').to_owned())));
         }
     }
-    names
+    found
 }
 
 /// The name of the PTR records of `address`. Its trailing dot turns the search list off.
@@ -126,13 +150,14 @@ fn query_servers<T>(
     name: &str,
     query: fn(SocketAddr, &str, Duration) -> Result<T, Cause>,
 ) -> Result<T, Error> {
-    let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let servers = nameservers(&resolv_conf);
-    let timeout_s = option(&resolv_conf, "timeout:").unwrap_or(TIMEOUT_S).clamp(1, TIMEOUT_S_MAX);
-    let timeout = Duration::from_secs(timeout_s as u64);
-    let attempts = option(&resolv_conf, "attempts:").unwrap_or(ATTEMPTS).clamp(1, ATTEMPTS_MAX);
+    // Like the C library, this skips invalid lines.
+    let (config, _) =
+        Config::parse_with_errors(&std::fs::read("/etc/resolv.conf").unwrap_or_default());
+    let servers = nameservers(&config);
+    let timeout = Duration::from_secs(config.timeout.clamp(1, TIMEOUT_S_MAX).into());
+    let attempts = config.attempts.clamp(1, ATTEMPTS_MAX) as usize;
     let mut last = None;
-    for full_name in full_names(name, &resolv_conf) {
+    for full_name in full_names(name, &config) {
         for server in std::iter::repeat_n(&servers, attempts).flatten().copied() {
             let cause = match query(server, &full_name, timeout) {
                 Ok(found) => return Ok(found),
@@ -151,52 +176,27 @@ fn query_servers<T>(
 
 /// Expands `name` with each domain of the search list, like the C library. The name itself is tried
 /// first if it has at least `ndots` dots, and last otherwise.
-fn full_names(name: &str, resolv_conf: &str) -> Vec<String> {
+fn full_names(name: &str, config: &Config) -> Vec<String> {
     if let Some(full) = name.strip_suffix('.') {
         return vec![full.to_owned()];
     }
-    let mut domains = Vec::new();
-    for line in resolv_conf.lines() {
-        let mut words = line.split_whitespace();
-        if matches!(words.next(), Some("search" | "domain")) {
-            domains = words.collect();
-        }
-    }
-    let dots = option(resolv_conf, "ndots:").unwrap_or(1);
-    let with = |domain: &str| format!("{name}.{}", domain.trim_end_matches('.'));
-    let mut names: Vec<_> = domains.into_iter().map(with).collect();
-    let position = if name.matches('.').count() >= dots { 0 } else { names.len() };
-    names.insert(position, name.to_owned());
+    let with = |domain: &String| format!("{name}.{}", domain.trim_end_matches('.'));
+    let mut names: Vec<_> = config.get_last_search_or_domain().map(with).collect();
+    let is_first = name.matches('.').count() >= config.ndots as usize;
+    names.insert(if is_first { 0 } else { names.len() }, name.to_owned());
     names
 }
 
-/// The number after `prefix`, such as `timeout:`, in the `options` lines. The last one counts.
-fn option(resolv_conf: &str, prefix: &str) -> Option<usize> {
-    let lines = resolv_conf.lines().filter_map(|line| line.trim_start().strip_prefix("options"));
-    let mut words = lines.flat_map(str::split_whitespace).rev();
-    words.find_map(|word| word.strip_prefix(prefix)?.parse().ok())
-}
-
-fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
+fn nameservers(config: &Config) -> Vec<SocketAddr> {
     if let Some(server) = std::env::var(NAMESERVER_VARIABLE).ok().and_then(|text| nameserver(&text))
     {
         return vec![server];
     }
-    let mut servers = parse_nameservers(resolv_conf);
-    if servers.is_empty() {
-        servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
+    if config.nameservers.is_empty() {
+        return vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()];
     }
-    servers
-}
-
-/// Parses the `nameserver` lines of `/etc/resolv.conf`.
-fn parse_nameservers(text: &str) -> Vec<SocketAddr> {
-    let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let servers = words.filter_map(|words| match words[..] {
-        ["nameserver", server, ..] => nameserver(server),
-        _ => None,
-    });
-    servers.take(SERVERS_MAX).collect()
+    let listed = config.nameservers.iter().take(SERVERS_MAX);
+    listed.map(|ip| SocketAddr::new(ip.into(), DNS_PORT)).collect()
 }
 
 fn nameserver(text: &str) -> Option<SocketAddr> {
@@ -438,6 +438,7 @@ mod tests {
         let names = |address: &str| names_in_hosts(hosts.as_bytes(), address.parse().expect("one"));
         assert_eq!(names("10.0.0.1"), ["a", "b", "f"]);
         assert_eq!(names("::1"), ["g"]);
+        assert_eq!(addresses_in_hosts(hosts.as_bytes(), "B"), [IpAddr::from([10, 0, 0, 1])]);
     }
 
     #[test]
@@ -453,16 +454,10 @@ mod tests {
     #[test]
     fn nameservers_are_read_from_resolv_conf() {
         let text = "# nameserver 1.1.1.1\nsearch a b\nnameserver 10.0.0.1 x\nnameserver ::1\nnameserver a\n";
-        let servers = parse_nameservers(text).iter().map(ToString::to_string).collect::<Vec<_>>();
+        let (config, _) = Config::parse_with_errors(text.as_bytes());
+        let servers = nameservers(&config).iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(servers, ["10.0.0.1:53", "[::1]:53"]);
         assert_eq!(nameserver("127.0.0.1:5300").map(|server| server.port()), Some(5300));
-    }
-
-    #[test]
-    fn the_last_value_of_an_option_counts() {
-        let text = "options timeout:3 attempts:4\noptions rotate timeout:1\n# options timeout:9\n";
-        let found = ["timeout:", "attempts:", "ndots:"].map(|prefix| option(text, prefix));
-        assert_eq!(found, [Some(1), Some(4), None]);
     }
 
     #[test]
@@ -475,7 +470,9 @@ mod tests {
 
     #[test]
     fn domains_of_the_search_list_are_tried() {
-        let names = |name, resolv_conf| full_names(name, resolv_conf).join(" ");
+        let names = |name: &str, resolv_conf: &str| {
+            full_names(name, &Config::parse(resolv_conf).expect("valid")).join(" ")
+        };
         assert_eq!(names("_a._tcp.b", ""), "_a._tcp.b");
         let resolv_conf = "search x.test y.test.\noptions timeout:1 ndots:3\n";
         assert_eq!(names("_a._tcp.b", resolv_conf), "_a._tcp.b.x.test _a._tcp.b.y.test _a._tcp.b");

@@ -42,6 +42,42 @@ pub enum Error {
 }
 
 impl Error {
+    /// The error for a response without a gRPC status, which usually comes from a proxy. The codes are
+    /// those of <https://github.com/grpc/grpc/blob/master/doc/http-grpc-status-mapping.md>.
+    pub fn from_http_status(status: u16) -> Error {
+        let code = match status {
+            400 => INTERNAL,
+            401 => UNAUTHENTICATED,
+            403 => PERMISSION_DENIED,
+            404 => UNIMPLEMENTED,
+            429 | 502..=504 => UNAVAILABLE,
+            _ => UNKNOWN,
+        };
+        Error::Status { code, message: format!("{HTTP_STATUS_TEXT}{status}") }
+    }
+
+    /// The argument of [`Error::from_http_status`].
+    fn http_status(&self) -> Option<u16> {
+        let Error::Status { message, .. } = self else { return None };
+        message.strip_prefix(HTTP_STATUS_TEXT)?.parse().ok()
+    }
+
+    /// Whether a proxy has responded in place of a member that it cannot use now.
+    pub fn is_proxy_failure(&self) -> bool {
+        matches!(self.http_status(), Some(429 | 500..))
+    }
+
+    /// Whether the error can go away without a change on the client's side, so that a long-running
+    /// command [retries](super::Outage). A write may have been applied nevertheless.
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Error::Authentication(error) => error.is_outage(),
+            // An etcd that shuts down cancels its streams.
+            Error::Status { code: CANCELED, .. } => true,
+            _ => !self.is_rejection() || self.is_proxy_failure(),
+        }
+    }
+
     /// Whether a retry would fail too. A write may have been applied nevertheless.
     pub fn is_rejection(&self) -> bool {
         match self {
@@ -91,8 +127,16 @@ impl Error {
     }
 }
 
+/// How Go's gRPC client begins the same error.
+const HTTP_STATUS_TEXT: &str = "unexpected HTTP status code received from server: ";
+
+const CANCELED: u32 = 1;
+const UNKNOWN: u32 = 2;
 const DEADLINE_EXCEEDED: u32 = 4;
+const PERMISSION_DENIED: u32 = 7;
 const UNIMPLEMENTED: u32 = 12;
+const INTERNAL: u32 = 13;
+const UNAUTHENTICATED: u32 = 16;
 /// The gRPC status code for a temporarily unavailable server.
 pub const UNAVAILABLE: u32 = 14;
 
@@ -159,4 +203,27 @@ pub enum Reason {
     /// Such as an exceeded limit.
     #[error("responds with an error")]
     Other,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn http_statuses_get_the_codes_of_grpc() {
+        for (statuses, name, is_outage) in [
+            (&[400][..], "Internal", false),
+            (&[401], "Unauthenticated", false),
+            (&[403], "PermissionDenied", false),
+            (&[404], "Unimplemented", false),
+            (&[429, 502, 503, 504], "Unavailable", true),
+            (&[500], "Unknown", true),
+            (&[301, 413], "Unknown", false),
+        ] {
+            for error in statuses.iter().map(|status| Error::from_http_status(*status)) {
+                assert!(error.to_string().contains(&format!("code = {name} ")), "{error}");
+                assert_eq!(error.is_outage(), is_outage, "{error}");
+            }
+        }
+    }
 }

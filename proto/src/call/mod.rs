@@ -2,6 +2,7 @@
 
 mod error;
 mod identity;
+mod outage;
 
 use crate::Method;
 use crate::coredpb::*;
@@ -15,6 +16,7 @@ use prost::Message;
 
 pub use error::{Down, Error, Reason, UNAVAILABLE, proves_no_effect};
 pub use identity::{CLUSTER_METADATA, ClusterIdentity};
+pub use outage::{Outage, Retry};
 
 /// A request message.
 pub trait Call: Message {

@@ -23,6 +23,7 @@ pub mod hosts;
 pub mod http;
 pub mod network;
 pub mod probe;
+pub mod proxy;
 pub mod relay;
 pub mod seccomp;
 pub mod workload;

@@ -30,9 +30,11 @@ use crate::client::{Client, Error as CallError};
 use crate::failure::Failure;
 use crate::print::{Outcome, Printer};
 use crate::process;
+use crate::reconnect::Reconnect;
 use crate::source::{Session, Source, is_transient};
 
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The pause between two searches for the cluster to archive.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An etcd writes a Raft entry for each check of its users, so its revisions are collected for this long.
 const ETCD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -132,7 +134,7 @@ async fn choose_source(client: &Client, chains: &[Chain<'_>]) -> Result<ClusterI
         }
         // This waits for a member that is starting, and tells why none responds.
         if let Err(error) = latest_revision(&Client::new(client.settings().clone())).await
-            && (error.is_rejection() || chains.is_empty())
+            && (!error.is_outage() || chains.is_empty())
         {
             return Err(error.into());
         }
@@ -141,7 +143,7 @@ async fn choose_source(client: &Client, chains: &[Chain<'_>]) -> Result<ClusterI
             eprintln!("Warning: waiting for one incarnation to respond at most of the endpoints");
         }
         attempts += 1;
-        sleep(RETRY_DELAY).await;
+        sleep(SEARCH_INTERVAL).await;
     }
 }
 
@@ -180,7 +182,7 @@ struct Archiver<'a> {
 impl Archiver<'_> {
     async fn archive(&mut self) -> Result<Infallible, Failure> {
         self.resume().await?;
-        let mut last_warning = String::new();
+        let reconnect = Reconnect::new(&self.source.client, "cannot read from the source");
         loop {
             let Err(error) = self.follow().await;
             let was_connected = std::mem::take(&mut self.is_connected);
@@ -198,19 +200,11 @@ impl Archiver<'_> {
                 self.disconnect()?;
                 let client = &self.source.client;
                 if was_connected {
-                    last_warning.clear();
+                    reconnect.note_success();
                 } else if let Some(found) = majority(client, &identify(client).await) {
                     self.check_is_source(found)?;
                 }
-                let warning = Failure::from(error);
-                let warning = warning.advice().unwrap_or_else(|| warning.to_string());
-                if warning != last_warning {
-                    eprintln!("Warning: cannot read from the source: {warning}; retrying");
-                    last_warning = warning;
-                }
-                if !was_connected || is_canceled {
-                    sleep(RETRY_DELAY).await;
-                }
+                reconnect.pause(&error.into()).await;
             } else if let Error::Diverged(_) = error {
                 let text = format!("the archive needs a new directory or prefix: {error}");
                 return Err(Failure::Rejected(text));

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! **Invariants.** A feed has one connection, so all that a sink gets comes from the server that it
-//! has verified. After any error, the caller opens a new feed. A feed drops nothing: it waits for the
+//! has verified. (A proxy chooses a server for each call, so its connection may be replaced.) After any error, the caller opens a new feed. A feed drops nothing: it waits for the
 //! source and for its sink.
 //!
 //! Two errors are verdicts, which a new feed would repeat: [`Error::Compacted`] and

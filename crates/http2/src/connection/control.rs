@@ -309,6 +309,11 @@ impl<D: Buf> Connection<D> {
         self.spend(10)
     }
 
+    /// Whether the server has sent GOAWAY, or the connection is lost.
+    pub fn is_draining(&self) -> bool {
+        self.is_draining
+    }
+
     /// Closes all streams after the connection is lost.
     pub fn lose(&mut self) {
         self.is_draining = true;

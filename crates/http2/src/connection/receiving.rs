@@ -301,8 +301,8 @@ impl<D: Buf> Connection<D> {
             self.stalled.remove(&id);
         }
         if self.side == Side::Client {
-            // A fully received response stays valid.
-            if !stream.is_received {
+            // A fully received response stays valid, and so does the reason of an earlier reset.
+            if !stream.is_received && stream.reset.is_none() {
                 stream.reset = Some(reason);
             }
             stream.is_sent = true;
