@@ -266,6 +266,10 @@ def histories():
     revision = source.put("first")
     archive.catch_up()
     while_running = now()
+    assert archive.saved_users() == 1
+    # Only a later check shows that alice did not exist at that time. The archiver makes one for each revision.
+    source.put("checked")
+    archive.catch_up()
     succeeds("user", "add", "alice", "--no-password", source.endpoints)
     until("the user is saved", lambda: archive.saved_users() == 2)
     source.put("second")
@@ -289,7 +293,8 @@ def histories():
     fails(new, "snapshot", "restore", "--archive", *archive.arguments)
     assert archive.restore(new, "--keep-revision").hash(last) == archive.source.hash(last)
     assert archive.restore(old, while_running, "--keep-revision").revision() == revision
-    assert archive.restore(old, while_running).revision() > last
+    restored = archive.restore(old, while_running)
+    assert restored.revision() > last and "alice" not in succeeds("user", "list", restored.endpoints)
 
     archiver = archive.start("--snapshot-every=1s", "--keep=1s")
     first = new.removeprefix("--incarnation=") + "/0000000000000000001.changes"

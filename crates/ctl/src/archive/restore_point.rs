@@ -54,7 +54,10 @@ impl RestorePoint {
         if let Some(earlier) = &self.earlier_users
             && earlier.users != saved
         {
-            return Ok(earlier.clone().changed_to(saved, self.name.revision));
+            let mut references = self.changes.iter().flat_map(ChangeFile::references);
+            let reference = references.find(|it| it.name == self.name);
+            let taken = reference.expect("a point after a gap is found by its reference").taken;
+            return Ok(earlier.clone().changed_to(saved, taken));
         }
         saved.at(self.target, self.revision, self.name, &self.changes)
     }

@@ -42,6 +42,7 @@ fn users(revision: u64) -> Users {
 /// | `20?3` | the users have changed after 20 s, during revision 3 or later |
 /// | `20+3` | they had not changed by 20 s and revision 3 |
 /// | `25!4` | users from a snapshot at revision 4 and 25 s, whose auth revision is 25 |
+/// | `25&4` | likewise, but they equal those of [`SNAPSHOT`] |
 /// | `/` | the next file begins |
 fn run(script: &str) -> Vec<ChangeFile> {
     let taken = Moment { revision: 1, time_ms: 5000 };
@@ -49,7 +50,8 @@ fn run(script: &str) -> Vec<ChangeFile> {
     writer.reference(&Reference { name: SNAPSHOT, taken, checksum: [1; 32] });
     let mut files = Vec::new();
     for word in script.split(' ').chain(["/"]) {
-        let Some((second, revision)) = word.split_once(['=', ':', '>', '~', '?', '+', '!']) else {
+        let Some((second, revision)) = word.split_once(['=', ':', '>', '~', '?', '+', '!', '&'])
+        else {
             files.push(writer.complete().expect("a valid file"));
             continue;
         };
@@ -62,6 +64,7 @@ fn run(script: &str) -> Vec<ChangeFile> {
             "~" => writer.behind(at, Some(at.time_ms - 5000)),
             "?" => writer.users_changed(at, at.time_ms + 1000),
             "+" => writer.users_confirmed(at),
+            "&" => writer.users(&users(1).encode(), at),
             _ => writer.users(&users(number(second).cast_unsigned()).encode(), at),
         }
     }
@@ -143,6 +146,28 @@ fn users_that_may_have_changed_by_a_point_need_a_choice() {
     let found = [18, 21, 23, 45, 47].map(|second| at(RestoreTarget::Time(second * 1000)));
     assert_eq!(found, [[1; 3], [0, 1, 22], [22; 3], [0, 22, 46], [46; 3]]);
     assert_eq!(at(RestoreTarget::End), [0, 46, 0]);
+}
+
+#[test]
+fn a_copy_of_the_same_users_needs_no_choice_unless_their_auth_revision_has_moved() {
+    let targets = [RestoreTarget::Revision(3), RestoreTarget::Time(21_000)];
+    for target in targets {
+        assert_eq!(users_at(&run("10=2 19?2 20=3 22&3 30=4 31+4"), target), [1; 3], "{target:?}");
+        assert_eq!(users_at(&run("10=2 19?2 20=3 22!3 30=4"), target), [0, 1, 22], "{target:?}");
+    }
+    // They change while that copy is downloaded.
+    let files = run("10=2 19?2 20=3 22&3 20?3 25!3 30=4");
+    assert_eq!(targets.map(|target| users_at(&files, target)), [[1; 3], [0, 1, 25]]);
+}
+
+#[test]
+fn the_choices_differ_even_within_one_revision() {
+    let files = run("10=2 19?2 22!2 30=3");
+    let found = users(1).at(RestoreTarget::Time(20_000), 2, SNAPSHOT, &files).expect("valid files");
+    let text = found.explain(2).expect("they are unknown");
+    for part in ["T00:00:19", "T00:00:22", "auth revision 1,", "auth revision 22,"] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
 }
 
 #[test]

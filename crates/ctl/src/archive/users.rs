@@ -11,6 +11,10 @@
 //!
 //! In between, either choice can expose data. Suppose that a user is deleted, and a secret is written
 //! then. With the earlier users, the deleted one can read it. The later ones may include an intruder's.
+//!
+//! The archiver also records a change if its source rejects it, which a wrong password can cause. A copy that
+//! equals the earlier one settles that doubt. Both include the auth revision, so they differ if a user was
+//! added and deleted again in between.
 
 use clap::ValueEnum;
 use cored_disk::backup::Backup;
@@ -19,7 +23,7 @@ use cored_proto::coredpb::Limit;
 use cored_store::auth::Store;
 use cored_store::types::Revision;
 
-use super::changes::{ChangeFile, Kind, Moment, Record, SnapshotName};
+use super::changes::{ChangeFile, Kind, Moment, Record, SnapshotName, show_time};
 use super::target::RestoreTarget;
 use crate::failure::Failure;
 
@@ -47,8 +51,8 @@ pub enum Doubt {
     Unchecked,
     /// They have changed, and the files end before a copy.
     NotCopied,
-    /// They have changed, and these are the next ones, as copied during `revision`.
-    Changed { later: Box<Users>, revision: i64 },
+    /// They have changed, and these are the next ones.
+    Changed { later: Box<Users>, copied: Moment },
 }
 
 /// The value of `--take-users`.
@@ -95,8 +99,17 @@ impl Users {
         &self.0.auth
     }
 
-    fn describe(&self) -> &'static str {
-        if self.auth().is_enabled() { "authentication enabled" } else { "authentication disabled" }
+    /// Tells two sets apart, even if they were copied during the same revision.
+    fn describe(&self) -> String {
+        let auth = self.auth();
+        format!(
+            "authentication {}, auth revision {}, users: {}, roles: {}, limits: {}",
+            if auth.is_enabled() { "enabled" } else { "disabled" },
+            auth.revision(),
+            auth.users().count(),
+            auth.roles().count(),
+            self.0.limits.limits().len(),
+        )
     }
 
     /// Whether these are the limits that a source has listed.
@@ -136,14 +149,13 @@ impl Users {
                     }
                     found.doubt = Some(Doubt::NotCopied);
                 }
-                Kind::Users if target.is_after(record.moment()) => {
-                    let copied = Moment { time_ms: found.confirmed.time_ms, ..record.moment() };
-                    found = RestoredUsers::copied(Users::decode(file, &record)?, copied);
-                }
                 Kind::Users => {
-                    let later = Box::new(Users::decode(file, &record)?);
-                    found.doubt = Some(Doubt::Changed { later, revision: record.revision });
-                    return Ok(found);
+                    let users = Users::decode(file, &record)?;
+                    if !target.is_after(record.moment()) && users != found.users {
+                        return Ok(found.changed_to(users, record.moment()));
+                    }
+                    let copied = Moment { time_ms: found.confirmed.time_ms, ..record.moment() };
+                    found = RestoredUsers::copied(users, copied);
                 }
                 Kind::UsersConfirmed => found.confirm(record.users_confirmed()),
                 _ => found.confirm(polled.unwrap_or_default()),
@@ -161,10 +173,10 @@ impl RestoredUsers {
         RestoredUsers { users, copied_at: at.revision, confirmed: at, doubt: None }
     }
 
-    /// For a point that lies between a gap and the snapshot after it. `self` are the users from before the
-    /// gap, and `later` those of the snapshot, which has `revision`.
-    pub fn changed_to(self, later: Users, revision: i64) -> RestoredUsers {
-        RestoredUsers { doubt: Some(Doubt::Changed { later: Box::new(later), revision }), ..self }
+    /// For a point that lies between these users and `later` ones that differ.
+    pub fn changed_to(self, later: Users, copied: Moment) -> RestoredUsers {
+        assert!(later != self.users, "equal users leave no choice");
+        RestoredUsers { doubt: Some(Doubt::Changed { later: Box::new(later), copied }), ..self }
     }
 
     fn confirm(&mut self, moment: Moment) {
@@ -191,9 +203,13 @@ impl RestoredUsers {
             Doubt::NotCopied => {
                 format!("they changed during revision {last} or later, and were not copied")
             }
-            Doubt::Changed { revision: next, .. } => {
-                format!("they changed between the revisions {last} and {next}")
-            }
+            Doubt::Changed { copied, .. } => format!(
+                "they changed between a check during revision {last} ({}) and their copy during \
+                 revision {} ({})",
+                show_time(self.confirmed.time_ms),
+                copied.revision,
+                show_time(copied.time_ms)
+            ),
         };
         let mut text = format!(
             "the users, roles and limits at this point (revision {revision}) are unknown: {why}. \
@@ -207,7 +223,7 @@ impl RestoredUsers {
              include a deleted user or an old password",
             self.users.describe()
         );
-        if let Doubt::Changed { later, revision: next } = doubt {
+        if let Doubt::Changed { later, copied: Moment { revision: next, .. } } = doubt {
             text += &format!(
                 "\n  --take-users=later  this point, with those of revision {next} ({}). They may \
                  include what an intruder has added",
