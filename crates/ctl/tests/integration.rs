@@ -22,6 +22,7 @@ fn a_mistaken_url_or_key_is_rejected_and_creates_nothing() {
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_coredctl"));
         command.env_clear().env("AWS_ENDPOINT_URL", "http://127.0.0.1:1");
+        command.env("AWS_ACCESS_KEY_ID", "id").env("AWS_SECRET_ACCESS_KEY", "secret");
         command.current_dir(directory.path()).args(arguments.split(' '));
         let output = command.output().expect("it runs");
         let error = String::from_utf8_lossy(&output.stderr);

@@ -24,7 +24,7 @@ use super::report::Freshness;
 use super::restore_point::RestorePoint;
 use super::target::RestoreTarget;
 use super::upload::{self, Queue, Schedule};
-use super::{merge, search};
+use super::{backlog, merge, search};
 use crate::bucket::{Bucket, Cache};
 use crate::client::{Client, Error as CallError};
 use crate::failure::Failure;
@@ -52,12 +52,15 @@ pub async fn run(
 ) -> Outcome {
     let mut stopped = pin!(process::stopped());
     let interrupted = async { stopped.as_mut().await.map(|()| None) };
-    let opened = async { open_chain(bucket, client).await.map(Some) };
+    let opened = async {
+        backlog::upload(bucket, out).await?;
+        open_chain(bucket, client).await.map(Some)
+    };
     let Some(chain) = or(interrupted, opened).await? else { return Ok(()) };
     client.pin().set(chain.source);
 
     let cache = Cache::create()?;
-    let (queue, uploads) = upload::start(chain.clone(), schedule, out.clone());
+    let (queue, uploads) = upload::start(chain.clone(), schedule, out.clone())?;
     let mut uploads = pin!(uploads);
     let mut archiver = Archiver {
         source: Source::new(Rc::clone(client), Some(cache.path().join("new.snapshot"))),
@@ -91,7 +94,8 @@ pub async fn run(
             process::stopped().await?;
         }
         sleep(FLUSH_TIMEOUT).await;
-        Err(Failure::Rejected("the last files were not uploaded".into()))
+        let text = "the last files were not uploaded. Those for a bucket stay in the queue";
+        Err(Failure::Rejected(text.into()))
     };
     or(uploads, timed_out).await?;
     outcome
@@ -100,14 +104,7 @@ pub async fn run(
 /// Checks the store, and returns the chain of the cluster to archive.
 async fn open_chain<'a>(bucket: &'a Bucket, client: &Client) -> Result<Chain<'a>, Failure> {
     let chains = chain::list(bucket).await?;
-    // New files must not get another key than the others. A single file may also be corrupt.
-    if let Some(latest) = chains.last()
-        && let Some((first, last)) = latest.changes.first().zip(latest.changes.last())
-        && let Err(Failure::Rejected(_)) = latest.read(*first).await
-        && let Err(failure @ Failure::Rejected(_)) = latest.read(*last).await
-    {
-        return Err(failure);
-    }
+    chain::check_key(&chains).await?;
     let probe = b"An archive of coredctl.\n";
     if bucket.create("probe", probe).await? && bucket.create("probe", probe).await? {
         let why = "ignores If-None-Match, so two archivers could corrupt the archive";

@@ -79,6 +79,21 @@ pub async fn list(bucket: &Bucket) -> Result<Vec<Chain<'_>>, Failure> {
     Ok(chains)
 }
 
+/// Fails if new files would get another key than those of `chains`, or if that cannot be checked.
+pub async fn check_key(chains: &[Chain<'_>]) -> Result<(), Failure> {
+    let Some(latest) = chains.last() else { return Ok(()) };
+    let mut outcome = Ok(());
+    // A single file may also be corrupt, or be someone else's.
+    for number in latest.changes.first().into_iter().chain(latest.changes.last()) {
+        match latest.read(*number).await {
+            Err(failure @ Failure::Bucket { .. }) => return Err(failure),
+            Err(failure @ Failure::Rejected(_)) => outcome = Err(failure),
+            _ => return Ok(()),
+        }
+    }
+    outcome
+}
+
 /// The names of the objects that [`Chain::expired`] has found.
 #[derive(Debug, Default)]
 pub struct Expired {

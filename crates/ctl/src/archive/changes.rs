@@ -291,9 +291,13 @@ impl ChangeFile {
         })
     }
 
+    pub fn begins_run(&self) -> bool {
+        self.previous == NO_HASH
+    }
+
     /// Whether this file continues `previous`, or else begins a run. Fails if it continues another file.
     pub fn follows(&self, previous: &ChangeFile) -> Result<bool, Failure> {
-        if self.previous == NO_HASH {
+        if self.begins_run() {
             return Ok(false);
         }
         if self.previous != previous.hash || self.first != previous.last + 1 {

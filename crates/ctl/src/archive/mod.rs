@@ -7,6 +7,7 @@
 //! - `archiver`: chooses the source, and runs a feed
 //! - `recorder`: turns what the feed delivers into complete files
 //! - `upload`: stores those
+//! - `spool`, `backlog`: keep them for the next archiver until a bucket has them
 //! - `report`: tells the source how current the archive is
 //! - `target`: the revision or time to restore
 //! - `old_archive`: presents one of 0.6 or earlier as a chain
@@ -15,6 +16,7 @@
 //! - `inspect`: `archive list` and `archive verify`
 
 mod archiver;
+mod backlog;
 mod chain;
 mod changes;
 mod inspect;
@@ -24,6 +26,7 @@ mod recorder;
 mod report;
 mod restore_point;
 mod search;
+mod spool;
 mod target;
 #[cfg(test)]
 mod tests;

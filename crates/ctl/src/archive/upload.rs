@@ -1,10 +1,11 @@
-//! Stores the complete files of a recorder, and deletes the expired ones. They wait in temporary files
-//! while a bucket is unreachable, so it does not matter what the source compacts meanwhile.
+//! Stores the complete files of a recorder, and deletes the expired ones. They wait
+//! [on disk](super::spool) while a bucket is unreachable, so it does not matter what the source compacts
+//! meanwhile.
 //!
 //! A second archiver cannot corrupt the chain, although there is no lock:
 //!
 //! - A change file is created only if its name is free. Each one thus has a single successor, and an
-//!   archiver that finds its next name taken exits.
+//!   archiver that finds another file under its next name exits.
 //! - A snapshot is named after a change file of its archiver, and is uploaded after that one.
 
 use std::cell::{Cell, RefCell};
@@ -19,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::chain::{self, Chain};
 use super::changes::{ChangeFile, Kind, SnapshotName};
+use super::spool::Spool;
 use crate::failure::Failure;
 use crate::file;
 use crate::print::{Outcome, Printer};
@@ -60,6 +62,7 @@ pub struct Queue {
     pub last_number: Cell<i64>,
     pub last_revision: Cell<i64>,
     pub stored: Rc<Stored>,
+    pub spool: Option<Rc<Spool>>,
 }
 
 impl Queue {
@@ -67,8 +70,13 @@ impl Queue {
     pub fn without_uploads() -> (Queue, Receiver<Upload>) {
         let (sender, uploads) = mpsc::channel(QUEUED_MAX);
         let sender = sender.into();
-        let queue =
-            Queue { sender, last_number: 0.into(), last_revision: 0.into(), stored: Rc::default() };
+        let queue = Queue {
+            sender,
+            last_number: 0.into(),
+            last_revision: 0.into(),
+            stored: Rc::default(),
+            spool: None,
+        };
         (queue, uploads)
     }
 
@@ -76,6 +84,9 @@ impl Queue {
         let number = upload.changes.number;
         let known = upload.changes.known();
         assert_eq!(number, self.last_number.get() + 1, "the numbers have no gaps");
+        if let Some(spool) = &self.spool {
+            spool.add_changes(&upload.changes)?;
+        }
         if self.sender.borrow_mut().try_send(upload).is_err() {
             return Err(Failure::Rejected(format!("{QUEUED_MAX} files could not be uploaded")));
         }
@@ -91,7 +102,8 @@ pub fn start(
     chain: Chain<'_>,
     schedule: Schedule,
     out: Printer,
-) -> (Queue, impl Future<Output = Outcome>) {
+) -> Result<(Queue, impl Future<Output = Outcome>), Failure> {
+    let spool = Spool::create(chain.bucket)?.map(Rc::new);
     let (sender, uploads) = mpsc::channel(QUEUED_MAX);
     let stored = Rc::new(Stored::default());
     let queue = Queue {
@@ -99,14 +111,23 @@ pub fn start(
         last_number: chain.last_number().into(),
         last_revision: 0.into(),
         stored: Rc::clone(&stored),
+        spool: spool.clone(),
     };
-    let uploader = Uploader { chain, schedule, out, stored };
+    let uploader = Uploader { chain, schedule, out, stored, spool };
     let uploads = async move {
         // Changes do not wait for a snapshot. A recorder has at most one per run waiting.
         let (sender, snapshots) = mpsc::unbounded();
         try_zip(uploader.changes(uploads, sender), uploader.snapshots(snapshots)).await.map(drop)
     };
-    (queue, uploads)
+    Ok((queue, uploads))
+}
+
+/// A snapshot whose reference is stored.
+struct PendingSnapshot {
+    name: SnapshotName,
+    file: File,
+    /// The number of the change file with that reference. It stays in the spool as long as the snapshot.
+    referenced_in: i64,
 }
 
 struct Uploader<'a> {
@@ -114,44 +135,37 @@ struct Uploader<'a> {
     schedule: Schedule,
     out: Printer,
     stored: Rc<Stored>,
+    spool: Option<Rc<Spool>>,
 }
 
 impl Uploader<'_> {
     async fn changes(
         &self,
         mut uploads: Receiver<Upload>,
-        snapshots: UnboundedSender<(SnapshotName, File)>,
+        snapshots: UnboundedSender<PendingSnapshot>,
     ) -> Outcome {
         let mut previous = self.chain.changes.last().copied();
         while let Some(Upload { changes, snapshot }) = uploads.next().await {
-            retry(async || self.create(&changes).await).await?;
+            let created = retry(async || create(&self.chain, &changes).await).await;
+            if let (Err(Failure::Occupied(_)), Some(spool)) = (&created, &self.spool) {
+                // These files can never be uploaded, and no archiver may start here again to delete them.
+                spool.discard()?;
+            }
+            created?;
             retry(async || self.check_predecessors(previous).await).await?;
             previous = Some(changes.number);
             self.stored.revision.set(changes.last);
             for record in changes.records().filter(|record| record.kind == Kind::Users) {
                 self.out.line_now(format_args!("Users saved at revision {}", record.revision))?;
             }
-            if let Some(snapshot) = snapshot {
+            if let Some((name, file)) = snapshot {
+                let snapshot = PendingSnapshot { name, file, referenced_in: changes.number };
                 snapshots.unbounded_send(snapshot).expect("the receiver outlives this sender");
+            } else if let Some(spool) = &self.spool {
+                spool.remove(changes.number, None)?;
             }
         }
         Ok(())
-    }
-
-    /// Creates a change file, or finds that an earlier attempt has, whose response was lost.
-    async fn create(&self, changes: &ChangeFile) -> Outcome {
-        let bucket = self.chain.bucket;
-        let name = self.chain.changes_object(changes.number);
-        if bucket.create(&name, &changes.bytes).await? {
-            return Ok(());
-        }
-        if let Some(existing) = bucket.fetch(&name).await?
-            && file::map(&existing)? == changes.bytes
-        {
-            return Ok(());
-        }
-        let url = bucket.url_of(&name);
-        Err(Failure::Occupied(format!("another archiver has written {url}; only one may run")))
     }
 
     /// Fails if the previous change file or the last snapshot is gone. A name can also be free because
@@ -161,8 +175,13 @@ impl Uploader<'_> {
         let snapshot = stored.snapshot.get();
         let changes = previous.map(|number| chain.changes_object(number));
         for name in changes.into_iter().chain(snapshot.map(|name| chain.snapshot_object(name))) {
+            if chain.bucket.has(&name).await? {
+                continue;
+            }
+            // A 404 for a `HEAD` has no body, and may as well come from a proxy or a starting store.
+            let listed = chain.bucket.list(|directory| directory == chain.name()).await?;
             // This archiver deletes a snapshot once it has stored a later one.
-            if !chain.bucket.has(&name).await? && snapshot == stored.snapshot.get() {
+            if listed.iter().all(|(other, _)| *other != name) && snapshot == stored.snapshot.get() {
                 let url = chain.bucket.url_of(&name);
                 let text = format!("{url} was deleted, by another archiver or by someone else");
                 return Err(Failure::Occupied(text));
@@ -171,9 +190,9 @@ impl Uploader<'_> {
         Ok(())
     }
 
-    async fn snapshots(&self, mut snapshots: UnboundedReceiver<(SnapshotName, File)>) -> Outcome {
+    async fn snapshots(&self, mut snapshots: UnboundedReceiver<PendingSnapshot>) -> Outcome {
         let Uploader { chain, out, stored, .. } = self;
-        while let Some((name, file)) = snapshots.next().await {
+        while let Some(PendingSnapshot { name, file, referenced_in }) = snapshots.next().await {
             chain.bucket.remove_incomplete(&chain.name(), ".snapshot");
             let upload = async || {
                 let uploaded = chain.bucket.upload(&chain.snapshot_object(name), &file).await;
@@ -182,6 +201,9 @@ impl Uploader<'_> {
             };
             retry(upload).await?;
             stored.snapshot.set(Some(name));
+            if let Some(spool) = &self.spool {
+                spool.remove(referenced_in, Some(name.revision))?;
+            }
             out.line_now(format_args!("Snapshot saved at revision {}", name.revision))?;
             // The next snapshot removes these objects too.
             if let Err(failure) = self.delete_expired(name).await {
@@ -204,8 +226,27 @@ impl Uploader<'_> {
     }
 }
 
+/// Creates a change file, or finds that an earlier attempt has, whose response was lost. Only an object
+/// that was read, and differs, proves that another archiver writes.
+pub async fn create(chain: &Chain<'_>, changes: &ChangeFile) -> Outcome {
+    let bucket = chain.bucket;
+    let name = chain.changes_object(changes.number);
+    if bucket.create(&name, &changes.bytes).await? {
+        return Ok(());
+    }
+    let why = match bucket.fetch(&name).await {
+        Ok(None) => return Err(bucket.retry_later(&name, "it can be neither created nor read")),
+        Ok(Some(existing)) if file::map(&existing)? == changes.bytes => return Ok(()),
+        Ok(Some(_)) => "only one may run".to_owned(),
+        // It has another key, for example.
+        Err(failure @ Failure::Rejected(_)) => failure.to_string(),
+        Err(failure) => return Err(failure),
+    };
+    Err(Failure::Occupied(format!("another archiver has written {}; {why}", bucket.url_of(&name))))
+}
+
 /// Runs `attempt` until it has no error of a bucket.
-async fn retry(mut attempt: impl AsyncFnMut() -> Outcome) -> Outcome {
+pub async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
     let mut warning_due = Instant::now();
     loop {
         let failure = match attempt().await {

@@ -5,12 +5,14 @@
 //! - `cache`: temporary files
 //! - `encryption`: the age format
 //! - `overlay`: other objects in place of the stored ones
-//!
-//! Credentials, the region and the endpoint come from the `AWS_*` variables.
+//! - `transport`: the HTTP client, with its timeouts and retries
+//! - `variables`: the credentials, the endpoint and all else that the `AWS_*` variables say
 
 mod cache;
 mod encryption;
 mod overlay;
+mod transport;
+mod variables;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -20,31 +22,30 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use futures_util::TryStreamExt as _;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::{
-    ClientConfigKey, Error, GetOptions, GetResultPayload, MultipartUpload, ObjectMeta, ObjectStore,
-    ObjectStoreExt as _, PutMode, RetryConfig,
+    Error, GetOptions, GetResultPayload, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt as _, PutMode,
 };
 use rustix::fs::Mode;
+use sha2::{Digest as _, Sha256};
 
 use crate::failure::Failure;
 use crate::file::{self, BackupFile};
 use crate::print::Outcome;
 use crate::progress::Progress;
-pub use cache::{Cache, temporary_directory, temporary_file};
+pub use cache::{Cache, LockedDirectory, temporary_directory, temporary_file};
 use encryption::{Key, Parts};
 pub use overlay::{Overlay, OverlayObject};
+use transport::TIMEOUTS_MAX;
+use variables::Variables;
 
 /// The size of one request of a large transfer. S3 requires at least 5 MiB.
 pub const PART_BYTES: u64 = 8 << 20;
 
 /// S3 allows 10,000 parts, and encryption adds a few. Above 70 GiB, the parts therefore grow.
 const PARTS_MAX: u64 = 9_000;
-
-/// For one request, unless `AWS_TIMEOUT` is set. A part takes this long at 70 kB/s.
-const TIMEOUT: &str = "120s";
 
 /// The flags of the commands that accept an `s3://` URL.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
@@ -72,11 +73,17 @@ impl BucketFlags {
             return Err(Failure::bad_args(format!("{url}: expected a path or s3://BUCKET/NAME")));
         }
         let invalid = |error: Error| Failure::bad_args(format!("{url}: {error}"));
+        let prefix = ObjectPath::parse(prefix).map_err(|error| invalid(error.into()))?;
+        let key = self.key_file.as_deref().map(Key::read).transpose()?;
+        let builder = Variables::of_process().into_builder()?.with_bucket_name(name);
+        let endpoint = variables::endpoint(&builder).unwrap_or_default();
+        let hash = Sha256::digest(format!("{}/{name}/{prefix}", endpoint.trim_end_matches('/')));
         Ok(Some(Bucket {
-            prefix: ObjectPath::parse(prefix).map_err(|error| invalid(error.into()))?,
-            key: self.key_file.as_deref().map(Key::read).transpose()?,
-            store: Box::new(s3()?.with_bucket_name(name).build().map_err(invalid)?),
+            prefix,
+            key,
+            store: Box::new(builder.build().map_err(invalid)?),
             url: url.trim_end_matches('/').to_owned(),
+            id: Some(u64::from_be_bytes(*hash.first_chunk().expect("32 bytes"))),
             directory: None,
             overlay: None,
         }))
@@ -95,6 +102,7 @@ impl BucketFlags {
             prefix: ObjectPath::default(),
             key: None,
             url: argument.to_string_lossy().trim_end_matches('/').to_owned(),
+            id: None,
             directory: Some(argument.to_owned()),
             overlay: None,
         })
@@ -135,41 +143,10 @@ impl BucketFlags {
     }
 }
 
-fn s3() -> Result<AmazonS3Builder, Failure> {
-    let retry_timeout = Duration::from_secs(40);
-    let mut retry = RetryConfig { max_retries: 6, retry_timeout, ..RetryConfig::default() };
-    retry.backoff.max_backoff = Duration::from_millis(500);
-    let timeout = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
-    let mut builder = AmazonS3Builder::new().with_retry(retry).with_config(timeout, TIMEOUT);
-    // Unlike `from_env`, this copes with empty variables, and with the newline of a secret's file.
-    for (name, value) in std::env::vars_os() {
-        let value = value.to_string_lossy();
-        if let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_"))
-            && let Ok(key) = name.to_ascii_lowercase().parse()
-            && !value.trim().is_empty()
-        {
-            builder = builder.with_config(key, value.trim());
-        }
-    }
-    let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
-    let Some(endpoint) = keys.iter().find_map(|key| builder.get_config_value(key)) else {
-        return Ok(builder);
-    };
-    if endpoint.starts_with("http://") {
-        // AWS's own tools need no further permission for that, and no CA certificates.
-        let without_roots = AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates);
-        builder = builder.with_allow_http(true).with_config(without_roots, "true");
-    } else if !endpoint.starts_with("https://") {
-        let text = format!("the S3 endpoint {endpoint:?} must begin with https:// or http://");
-        return Err(Failure::bad_args(text));
-    }
-    Ok(builder)
-}
-
 /// The objects under a prefix or in a directory. Their names are relative to it. An object appears
 /// only once it is complete and durable.
 ///
-/// Errors of S3 are [`Failure::Bucket`], after a few seconds of retries, and may be retried further.
+/// Errors of S3 are [`Failure::Bucket`], after several retries, and may be retried further.
 /// Those of a directory are [`Failure::File`], because the state of its disk is then unknown.
 pub struct Bucket {
     store: Box<dyn ObjectStore>,
@@ -177,6 +154,8 @@ pub struct Bucket {
     key: Option<Key>,
     /// Without a trailing slash.
     pub url: String,
+    /// A hash of the store's endpoint and the URL. `None` for a directory.
+    pub id: Option<u64>,
     directory: Option<PathBuf>,
     /// If set, `list` and `fetch` show these objects instead.
     pub overlay: Option<Overlay>,
@@ -216,7 +195,7 @@ impl Bucket {
     }
 
     /// Creates an object in one request, unless it exists. Returns whether it did not. A retry after a
-    /// lost response also finds that it exists.
+    /// lost response also finds that it exists, so only its content tells who has created it.
     pub async fn create(&self, name: &str, content: &[u8]) -> Result<bool, Failure> {
         let content = Parts::new(content, self.key.as_ref())?.next(u64::MAX)?;
         let location = self.location(name);
@@ -237,6 +216,16 @@ impl Bucket {
 
     /// Uploads a file of any size, and replaces an object of that name.
     pub async fn upload(&self, name: &str, file: &File) -> Outcome {
+        match self.upload_once(name, file).await {
+            // The store has forgotten the upload, or has completed it and the response was lost.
+            Err(Failure::Bucket { source, .. }) if matches!(*source, Error::NotFound { .. }) => {
+                self.upload_once(name, file).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn upload_once(&self, name: &str, file: &File) -> Outcome {
         let upload = self.store.put_multipart(&self.location(name)).await;
         let mut upload = upload.map_err(self.failure(name))?;
         let outcome = self.upload_parts(name, file, upload.as_mut()).await;
@@ -297,11 +286,18 @@ impl Bucket {
             Some(None) => return Ok(None),
         }
         let url = self.url_of(name);
+        let Some(file) = self.download(name, &url).await? else { return Ok(None) };
+        encryption::unwrap(file, self.key.as_ref(), &url).map(Some)
+    }
+
+    /// Resumes a response that is interrupted, for as long as that makes progress.
+    async fn download(&self, name: &str, url: &str) -> Result<Option<File>, Failure> {
         let location = self.location(name);
         let mut progress = Progress::new(format!("Downloading {url}"));
         let mut copy = None;
         let mut options = GetOptions::default();
         let mut done_bytes = 0;
+        let mut failures = 0;
         loop {
             if self.directory.is_none() {
                 options.range = Some((done_bytes..done_bytes + PART_BYTES).into());
@@ -315,19 +311,31 @@ impl Bucket {
                 Err(error) => return Err(self.failure(name)(error)),
             };
             let mut chunks = match response.payload {
-                GetResultPayload::File(file, _) => {
-                    return encryption::unwrap(file, self.key.as_ref(), &url).map(Some);
-                }
+                GetResultPayload::File(file, _) => return Ok(Some(file)),
                 GetResultPayload::Stream(chunks) => chunks,
             };
             let mut file = copy.map_or_else(temporary_file, Ok)?;
-            while let Some(chunk) = chunks.try_next().await.map_err(self.failure(name))? {
+            let interruption = loop {
+                let chunk = match chunks.try_next().await {
+                    Ok(Some(chunk)) => chunk,
+                    Ok(None) if done_bytes == response.range.end => break None,
+                    Ok(None) => break Some(self.retry_later(name, "the response is incomplete")),
+                    Err(error) => break Some(self.failure(name)(error)),
+                };
                 file.write_all(&chunk).map_err(Failure::file(&temporary_directory()))?;
+                done_bytes += chunk.len() as u64;
+                failures = 0;
+            };
+            if let Some(failure) = interruption {
+                failures += 1;
+                if failures >= TIMEOUTS_MAX || done_bytes > response.range.end {
+                    return Err(failure);
+                }
+                tokio::time::sleep(Duration::from_secs((failures - 1).into())).await;
             }
-            done_bytes = response.range.end;
             progress.bytes(done_bytes, response.meta.size);
-            if done_bytes >= response.meta.size {
-                return encryption::unwrap(file, self.key.as_ref(), &url).map(Some);
+            if done_bytes == response.meta.size {
+                return Ok(Some(file));
             }
             copy = Some(file);
             options.if_match = response.meta.e_tag;
@@ -351,6 +359,12 @@ impl Bucket {
 
     pub fn url_of(&self, name: &str) -> String {
         format!("{}/{name}", self.url)
+    }
+
+    /// The failure for responses that contradict each other.
+    pub fn retry_later(&self, name: &str, why: &str) -> Failure {
+        let source = Box::new(Error::Generic { store: "S3", source: why.into() });
+        Failure::Bucket { url: self.url_of(name), source }
     }
 
     fn location(&self, name: &str) -> ObjectPath {

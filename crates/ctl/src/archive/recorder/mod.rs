@@ -404,7 +404,10 @@ impl<'a> Recorder<'a> {
         let is_due = self.is_snapshot_due();
         let path = saved.file.path.clone();
         let file = File::open(&path).map_err(Failure::file(&path))?;
-        std::fs::remove_file(&path).map_err(Failure::file(&path))?;
+        match &self.queue.spool {
+            Some(spool) if self.base.is_none() => spool.add_snapshot(revision, &path)?,
+            _ => std::fs::remove_file(&path).map_err(Failure::file(&path))?,
+        }
         match &mut self.base {
             Some(base) if !is_due => {
                 base.users = users;
