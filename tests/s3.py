@@ -4,15 +4,16 @@
 `weed`, `age` and `age-keygen` must be in the PATH.
 """
 
+import collections
 import contextlib
 import datetime
 import http.client
-import http.server
 import itertools
 import os
 import pathlib
 import random
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -20,7 +21,8 @@ import tempfile
 import threading
 import time
 
-from harness import Cluster, Process, b64, call, print_log_tails, run_checks, until, url
+from faulty_store import FaultyStore
+from harness import Cluster, Process, b64, call, create_certificates, print_log_tails, run_checks, until
 from seaweed import BUCKET, Store
 
 BINARIES = pathlib.Path(sys.argv[1]).resolve()
@@ -143,28 +145,24 @@ def stop(archiver):
     assert archiver.wait(60) == 0, pathlib.Path(archiver.log).read_text()
 
 
+def faulty_store(fault=None, certificate=None):
+    return CLEANUP.enter_context(FaultyStore(STORE.port, fault, certificate))
+
+
+def queued(pattern="*"):
+    return list(pathlib.Path("caches").glob(f"coredctl-queue-*/{pattern}"))
+
+
 def proxy(fault):
     """Returns the URL of a proxy to the store. `fault` gets each PUT's path and status, and returns the status to send."""
 
-    class Handler(http.server.BaseHTTPRequestHandler):
-        def forward(self):
-            connection = http.client.HTTPConnection("127.0.0.1", STORE.port)
-            body = self.rfile.read(int(self.headers.get("content-length", 0)))
-            connection.request(self.command, self.path, body, dict(self.headers))
-            response = connection.getresponse()
-            self.send_response_only(fault(self.path, response.status) if self.command == "PUT" else response.status)
-            for name, value in {"etag": "any", **{name.lower(): value for name, value in response.getheaders()}}.items():
-                if name != "transfer-encoding":
-                    self.send_header(name, value)
-            self.end_headers()
-            self.wfile.write(response.read())
+    def change_status(request):
+        if request.command != "PUT":
+            return False
+        status, headers, body = request.forward()
+        return request.reply(fault(request.path, status), {"etag": "any", **headers}, body)
 
-        do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward
-
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    threading.Thread(target=server.serve_forever).start()
-    CLEANUP.callback(server.shutdown)
-    return url(server.server_port)
+    return faulty_store(change_status).url
 
 
 def backups():
@@ -217,7 +215,7 @@ def outage():
     """The store is killed, and the source compacts meanwhile."""
     source = Member()
     archive = Archive(source)
-    # A starting store can leave a request hanging.
+    # A starting store can leave a request without a response.
     archiver = archive.start(AWS_TIMEOUT="10s")
     with source.writes():
         until("a report", lambda: re.search("^cored_backup_last_timestamp_seconds [1-9]", source.page("/metrics"), re.M))
@@ -245,6 +243,7 @@ def rivals():
         until("two exit", lambda: len(running()) <= 1)
         [paused] = running()
         assert all(it is paused or has_printed(it, "another archiver") for it in archivers)
+        assert len(list(pathlib.Path("caches").glob("coredctl-queue-*"))) == 1
         archive.catch_up()
         paused.send_signal(signal.SIGSTOP)
         revision = archive.source.revision()
@@ -362,12 +361,218 @@ def gap():
     assert archive.restore("--keep-revision").hash(revision) == source.hash(revision)
 
 
+def expiry():
+    """The store deletes the objects of a request in the worst order, and fails halfway. What it keeps stays restorable."""
+    archive = Archive(Member())
+    requests, faults = [], []
+
+    def delete_backwards(request):
+        if "?delete" not in request.path:
+            return False
+        names = re.findall("<Key>(.*?)</Key>", request.body.decode())
+        requests.append(names)
+        # The last change file goes first, and the oldest snapshot last.
+        names = sorted(names, key=lambda name: (name.endswith(".changes"), name), reverse=True)
+        is_failing = len(requests) in (1, 3)
+        for name in names[: len(names) // 2] if is_failing else names:
+            STORE.request("DELETE", name)
+            verified = coredctl("archive", "verify", *archive.arguments)
+            if verified.returncode != 0:
+                faults.append(f"without {name}: {verified.stderr}")
+        return request.fail(403, "AccessDenied") if is_failing else False
+
+    with archive.source.writes():
+        archiver = archive.start("--snapshot-every=1s", "--keep=1s", AWS_ENDPOINT_URL=faulty_store(delete_backwards).url)
+        until("several deletions", lambda: faults or len(requests) > 6, 180)
+    stop(archiver)
+    assert not faults, faults[0]
+    assert has_printed(archiver, "cannot delete expired files")
+    assert not any(name.endswith("/0000000000000000001.changes") for name in STORE.names(archive.prefix))
+    archive.check()
+
+
+def slow_link():
+    """At 8 Mbit/s, each transfer takes longer than the timeout, and is not repeated."""
+    source = Member()
+    for number in range(7):
+        revision = source.put(f"key{number}", os.urandom(1 << 20))
+    transfers = []
+    store = faulty_store(lambda it: transfers.append(it.command) if it.command in ("GET", "PUT") else None)
+    store.limit(1_000_000)
+    variables = {"AWS_ENDPOINT_URL": store.url, "AWS_TIMEOUT": "6s"}
+    backup = f"s3://{BUCKET}/slow.snap"
+    succeeds("snapshot", "save", backup, source.endpoints, "--native", **variables)
+    succeeds("snapshot", "status", backup, **variables)
+    assert transfers == ["PUT", "GET"], transfers
+    assert Member(backup, "--keep-revision").hash(revision) == source.hash(revision)
+
+
+def retries():
+    """Each kind of request meets each transient fault once. A permanent error is not retried."""
+    source = Member()
+    revision = source.put("key", os.urandom(100_000))
+
+    def half(request):
+        status, headers, body = request.forward()
+        return request.reply(status, {**headers, "content-length": len(body)}, body[: len(body) // 2])
+
+    faults = {
+        "silence": lambda it: it.stall(),
+        "a closed connection": lambda it: True,
+        "a lost response": lambda it: it.forward(),
+        "half a response": half,
+        "silence after half a response": lambda it: half(it) and it.stall(),
+        "RequestTimeout": lambda it: it.fail(400, "RequestTimeout"),
+        "BadDigest": lambda it: it.fail(400, "BadDigest"),
+        "OperationAborted": lambda it: it.fail(409, "OperationAborted"),
+        "SlowDown": lambda it: it.fail(503, "SlowDown"),
+        "an error with 200": lambda it: it.fail(200 if it.command == "POST" else 500, "InternalError"),
+    }
+    for number, (name, fault) in enumerate(faults.items()):
+        attempts = collections.Counter()
+
+        def once(request, fault=fault, attempts=attempts):
+            kind = request.command, "uploadId" in request.path
+            attempts[kind] += 1
+            return attempts[kind] == 1 and fault(request)
+
+        variables = {"AWS_ENDPOINT_URL": faulty_store(once).url, "AWS_TIMEOUT": "2s"}
+        backup = f"s3://{BUCKET}/retried{number}.snap"
+        succeeds("snapshot", "save", backup, source.endpoints, "--native", **variables)
+        assert f'"revision":{revision},' in succeeds("snapshot", "status", backup, "-w", "json", **variables), name
+        assert attempts["GET", False] > 1 and attempts["POST", True] > 1, f"{name}: {attempts}"
+
+    paths = []
+    denying = faulty_store(lambda it: paths.append(it.path) or it.fail(403, "AccessDenied"))
+    fails("AccessDenied", "snapshot", "status", backup, AWS_ENDPOINT_URL=denying.url)
+    assert len(paths) == 1
+    silent = faulty_store(lambda it: it.stall())
+    fails("without progress", "snapshot", "status", backup, AWS_ENDPOINT_URL=silent.url, AWS_TIMEOUT="200ms")
+
+
+def conflicts():
+    """No response but an object with other content makes the only archiver exit."""
+    archive = Archive(Member())
+    store = faulty_store()
+    archiver = archive.start(AWS_ENDPOINT_URL=store.url, AWS_MAX_ATTEMPTS="2")
+    archive.catch_up()
+    for command, status, code in ("PUT", 409, "ConditionalRequestConflict"), ("PUT", 412, "PreconditionFailed"), ("HEAD", 404, ""):
+        left = [None] * (2 if command == "HEAD" else 10)
+
+        def fault(request, command=command, status=status, code=code, left=left):
+            return request.command == command and left and not left.pop() and request.fail(status, code)
+
+        store.fault = fault
+        archive.source.put("key")
+        until("the faults", lambda left=left: not left or archiver.poll() is not None)
+        assert archiver.poll() is None, status
+        archive.catch_up()
+    stop(archiver)
+    archive.check()
+
+
+def object_lock():
+    """As a bucket with a retention period does, the store rejects an upload without a checksum."""
+    archive = Archive(Member())
+    revision = archive.source.put("key")
+    store = faulty_store(lambda it: it.command == "PUT" and "x-amz-checksum-sha256" not in it.headers and it.fail(400, "InvalidRequest"))
+    save = "snapshot", "save", f"s3://{BUCKET}/locked.snap", archive.source.endpoints
+    succeeds(*save, AWS_ENDPOINT_URL=store.url)
+    assert Member(save[2], "--keep-revision").revision() == revision
+    fails("InvalidRequest", *save, AWS_ENDPOINT_URL=store.url, AWS_REQUEST_CHECKSUM_CALCULATION="when_required")
+    archiver = archive.start(AWS_ENDPOINT_URL=store.url)
+    archive.catch_up()
+    stop(archiver)
+
+
+def private_ca():
+    """Each CA of `AWS_CA_BUNDLE` is trusted, and no other."""
+    for name in "own", "other":
+        os.mkdir(name)
+        create_certificates(name, ["store"])
+    pathlib.Path("bundle").write_text("".join("\ufeff" + pathlib.Path(name, "ca.crt").read_text() for name in ("other", "own")))
+    save = "snapshot", "save", f"s3://{BUCKET}/private.snap", Member().endpoints
+    endpoint = faulty_store(certificate="own/store").url
+    succeeds(*save, AWS_ENDPOINT_URL=endpoint, AWS_CA_BUNDLE="bundle")
+    succeeds(*save, AWS_ENDPOINT_URL=endpoint, SSL_CERT_FILE="own/ca.crt")
+    fails("invalid peer certificate", *save, AWS_ENDPOINT_URL=endpoint, AWS_CA_BUNDLE="other/ca.crt", SSL_CERT_FILE="own/ca.crt")
+
+
+def restarts():
+    """Archivers are killed while the store rejects their files. Each next one uploads those, even without a source."""
+    source = Member()
+    archive = Archive(source, "--key-file=key")
+    store = faulty_store()
+    variables = {"AWS_ENDPOINT_URL": store.url, "AWS_MAX_ATTEMPTS": "1"}
+    unavailable = lambda it: it.fail(503, "ServiceUnavailable")
+    is_queued = lambda key: any(key.encode() in path.read_bytes() for path in queued("*.changes"))
+
+    def queue_and_kill(archiver, key):
+        revision = source.put(key)
+        until("the change is queued", lambda: is_queued(key))
+        archiver.kill_and_wait()
+        return revision
+
+    # Not even the first snapshot is stored.
+    store.fault = lambda it: ".changes" in it.path and unavailable(it)
+    archiver = archive.start(**variables)
+    until("the snapshot is queued", lambda: queued("*.snapshot"))
+    first = queue_and_kill(archiver, "before the first upload")
+    store.fault = unavailable
+    archiver = archive.start(**variables)
+    until("it waits for the store", lambda: has_printed(archiver, "retrying"))
+    store.fault = None
+    until("it resumes", lambda: has_printed(archiver, f"Archiving from revision {first + 1}"))
+
+    store.fault = unavailable
+    last = queue_and_kill(archiver, "during the outage")
+    hashes = {revision: source.hash(revision) for revision in (first, last)}
+    source.kill()
+    store.fault = None
+    fails("needs a --key-file", "archive", archive.arguments[0], source.endpoints, **variables)
+    archiver = archive.start(**variables)
+    until("the queue is uploaded", lambda: not queued())
+    archiver.kill_and_wait()
+    archive.check(hashes)
+
+
+def stale_queues():
+    """A queue is not uploaded if another archiver has continued the archive, or if that was deleted."""
+    archive = Archive(Member())
+    store = faulty_store()
+    for is_deleted, warning in (False, "another archiver has written"), (True, "does not continue the archive"):
+        archiver = archive.start(AWS_ENDPOINT_URL=store.url)
+        archive.source.put("stored")
+        archive.catch_up()
+        store.fault = lambda it: it.command == "PUT" and it.fail(503, "ServiceUnavailable")
+        archive.source.put("only queued")
+        until("the change is queued", lambda: b"only queued" in b"".join(map(pathlib.Path.read_bytes, queued("*.changes"))))
+        archiver.kill_and_wait()
+        store.fault = None
+        if is_deleted:
+            for name in STORE.names(archive.prefix):
+                STORE.request("DELETE", f"{archive.prefix}/{name}")
+        else:
+            # With another endpoint, it does not take that queue.
+            archiver = archive.start()
+            archive.catch_up()
+            stop(archiver)
+        archiver = archive.start(AWS_ENDPOINT_URL=store.url)
+        archive.source.put("afterwards")
+        archive.catch_up()
+        stop(archiver)
+        assert has_printed(archiver, warning) and not queued()
+        assert bool(list(pathlib.Path("caches").glob("unused-*/*.changes"))) == is_deleted
+        archive.check()
+
+
 def mistakes():
     source = Member()
     start = "archive", f"s3://{BUCKET}/mistakes", source.endpoints
     fails("SignatureDoesNotMatch", *start, AWS_SECRET_ACCESS_KEY="wrong")
     fails("ignores If-None-Match", *start, AWS_ENDPOINT_URL=proxy(lambda *_: 200))
-    fails("must begin with https://", *start, AWS_ENDPOINT_URL="localhost:1")
+    fails("must begin with https://", *start, AWS_ENDPOINT_URL=f"127.0.0.1:{STORE.port}")
+    fails("AWS_PROFILE", *start, AWS_PROFILE="backup")
     fails("no archive snapshot", "snapshot", "restore", "--archive", f"s3://{BUCKET}/mistakes")
     fails("SignatureDoesNotMatch", "snapshot", "save", f"s3://{BUCKET}/a", source.endpoints, AWS_SECRET_ACCESS_KEY="wrong")
     assert not re.search("^cored_backup_last_timestamp_seconds [1-9]", source.page("/metrics"), re.M)
@@ -381,6 +586,8 @@ def run(check):
         print_log_tails()
         raise
     finally:
+        for cache in pathlib.Path("caches").iterdir():
+            shutil.rmtree(cache)
         for log in pathlib.Path().glob("*[0-9].log"):
             log.unlink()
 
@@ -391,7 +598,9 @@ with tempfile.TemporaryDirectory(dir=BINARIES.parent) as directory:
     subprocess.run(["age-keygen", "-o", "key"], check=True, capture_output=True)
     STORE = Store()
     VARIABLES = {"TMPDIR": f"{directory}/caches", **STORE.variables}
-    checks = {check.__name__: check for check in (backups, kills, outage, rivals, histories, losses, leases, gap, mistakes)}
+    checks = backups, kills, outage, rivals, histories, losses, leases, gap, expiry, mistakes
+    checks += slow_link, retries, conflicts, object_lock, private_ca, restarts, stale_queues
+    checks = {check.__name__: check for check in checks}
     try:
         run_checks({name: lambda name=name: run(checks[name]) for name in sys.argv[2:] or checks})
     finally:

@@ -86,7 +86,7 @@ const RULES: &[(&str, &str)] = &[
     ("tests/ctl/", "ctl"),
     ("examples/README.md", "languages"),
     ("examples/ tests/examples.py", "examples"),
-    ("tests/s3.py", "s3"),
+    ("tests/s3.py tests/faulty_store.py", "s3"),
     ("tests/seaweed.py", "s3 kubelet"),
     ("tests/kubelet/", "kubelet"),
     ("tests/machines/", "machines"),
