@@ -22,7 +22,7 @@ use crate::services::attempts;
 use crate::shares::Charge;
 use crate::shares::memory::{Account, Reservation};
 use crate::status::{Code, Status};
-use crate::stream::MessagePart;
+use crate::stream::{MessagePart, MessageRun};
 use crate::{Api, Caller, validate};
 
 /// TTL of the lease granted to a caller that supplies none.
@@ -293,6 +293,7 @@ impl Api {
         }
         stream.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
         Ok(Changes {
+            unread: None,
             stream,
             memory: caller.memory.clone(),
             message: BytesMut::new(),
@@ -312,6 +313,8 @@ const CHANGES_WINDOW_BYTES: usize = 64 << 10;
 pub(crate) struct Changes {
     stream: WatchStream,
     memory: Account,
+    /// The responses that are left of the latest run.
+    unread: Option<MessageRun>,
     /// The parts that have arrived of a large response.
     message: BytesMut,
     message_held: Option<Charge>,
@@ -325,11 +328,18 @@ impl Changes {
         &mut self,
     ) -> Result<Option<(pb::ResponseHeader, Vec<Event>)>, Status> {
         loop {
-            let run = self.stream.next().await?;
-            self.stream.sent(run.memory_bytes(), CHANGES_WINDOW_BYTES, run.part().is_some());
+            let run = match self.unread.take() {
+                Some(run) => run,
+                None => {
+                    let run = self.stream.next().await?;
+                    let is_part = run.part().is_some();
+                    self.stream.sent(run.memory_bytes(), CHANGES_WINDOW_BYTES, is_part);
+                    run
+                }
+            };
             let part = run.part();
-            // The stream has one watcher, so a run has one response.
-            let (mut response, _) = run.split_first();
+            let (mut response, unread) = run.split_first();
+            self.unread = unread;
             if let Some(MessagePart { message_bytes, offset, is_last }) = part {
                 if message_bytes as usize > CHANGES_BYTES_MAX {
                     return Ok(None);

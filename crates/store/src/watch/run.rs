@@ -1,9 +1,10 @@
-//! Encoded responses that differ only in their watch ID. They share one buffer, and the ID is
+//! Encoded responses that several watchers get. They share one buffer, and each watcher's ID is
 //! inserted while they are written to the connection, so that events are not copied per watcher.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
-use bytes::{BufMut, Bytes};
+use bytes::{Buf as _, BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 /// `WatchResponse.watch_id`: field 2, varint.
@@ -20,17 +21,52 @@ pub struct MessagePart {
     pub is_last: bool,
 }
 
-/// A *message run*: one or more consecutive messages of a stream that differ only in their watch
-/// ID. Any single encoded message is a run too.
+/// Consecutive `WatchResponse`s for one watcher, at least one, in one buffer.
+///
+/// ```text
+/// length (4 bytes, little-endian) │ response │ length │ response │ …
+/// ```
+///
+/// Each response starts with its header, and has no watch ID.
+#[derive(Clone, Debug)]
+pub(super) struct ResponseSeries {
+    pub(super) bytes: Bytes,
+    pub(super) count: u32,
+}
+
+impl ResponseSeries {
+    pub(super) const LENGTH_BYTES: usize = size_of::<u32>();
+
+    /// The total length of the responses with this watch ID.
+    #[inline]
+    fn len_bytes(&self, id: i64) -> usize {
+        let count = self.count as usize;
+        self.bytes.len() - count * ResponseSeries::LENGTH_BYTES + count * id_len(id)
+    }
+}
+
+/// Locates the response of a series whose length is at `offset`.
+#[inline]
+fn response_at(series: &[u8], offset: u32) -> Range<u32> {
+    let length = series[offset as usize..].first_chunk().expect("a response has a length");
+    let start = offset + ResponseSeries::LENGTH_BYTES as u32;
+    start..start + u32::from_le_bytes(*length)
+}
+
+/// A *message run*: consecutive messages of a stream that share a buffer. They are a series of
+/// responses for one watch ID, then the same series for the next ID, and so on. A run thus costs the
+/// hub and the queues the same for one revision as for many. Any single encoded message is a run too.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MessageRun {
-    /// What the messages have in common: a `WatchResponse` that starts with its header and has no
-    /// watch ID. If no ID needs to be inserted, this can be any encoded message.
+    /// The bytes of a `ResponseSeries`, or any single message that needs no watch ID.
     body: Bytes,
-    /// The watch ID to insert into the first message. As in protobuf, 0 is omitted.
+    /// Where the first remaining message is in `body`.
+    first: Range<u32>,
+    /// The watch ID to insert into it and into the rest of `body`. As in protobuf, 0 is omitted.
     id: i64,
-    /// The watch IDs of the other messages.
+    /// The watch IDs for which `body` is repeated afterwards.
     more_ids: VecDeque<i64>,
+    count: u32,
     /// The total length of the messages.
     len_bytes: usize,
     part: Option<MessagePart>,
@@ -39,7 +75,15 @@ pub struct MessageRun {
 impl From<Bytes> for MessageRun {
     #[inline]
     fn from(message: Bytes) -> MessageRun {
-        MessageRun::new(message, 0)
+        MessageRun {
+            first: 0..u32::try_from(message.len()).expect("gRPC limits the length of a message"),
+            id: 0,
+            more_ids: VecDeque::new(),
+            count: 1,
+            len_bytes: message.len(),
+            part: None,
+            body: message,
+        }
     }
 }
 
@@ -48,13 +92,20 @@ impl MessageRun {
     /// five varint fields (11 each, with the tag), and the watch ID (11).
     pub const START_BYTES_MAX: usize = 2 + 5 * 11 + 11;
 
-    /// The memory of each further message.
+    /// The memory for each further watcher.
     pub(super) const ID_BYTES: usize = size_of::<i64>();
 
     #[inline]
-    pub(super) fn new(body: Bytes, id: i64) -> MessageRun {
-        let len_bytes = body.len() + id_len(id);
-        MessageRun { len_bytes, body, id, more_ids: VecDeque::new(), part: None }
+    pub(super) fn new(series: ResponseSeries, id: i64) -> MessageRun {
+        MessageRun {
+            first: response_at(&series.bytes, 0),
+            id,
+            more_ids: VecDeque::new(),
+            count: series.count,
+            len_bytes: series.len_bytes(id),
+            part: None,
+            body: series.bytes,
+        }
     }
 
     pub fn of_part(bytes: Bytes, part: MessagePart) -> MessageRun {
@@ -73,21 +124,23 @@ impl MessageRun {
         size_of::<MessageRun>() + self.body.len() + MessageRun::ID_BYTES * self.more_ids.len()
     }
 
-    /// Appends a message for watch ID `id`, if `body` is the same buffer as this run's. Returns
-    /// whether it did.
-    pub(super) fn try_add(&mut self, body: &Bytes, id: i64) -> bool {
-        let fits = self.body.as_ptr() == body.as_ptr();
-        if fits {
-            self.more_ids.push_back(id);
-            self.len_bytes += body.len() + id_len(id);
+    /// Appends `series` for watch ID `id`, if it has the same buffer as this run. Returns whether it
+    /// did.
+    pub(super) fn try_add(&mut self, series: &ResponseSeries, id: i64) -> bool {
+        if self.body.as_ptr() != series.bytes.as_ptr() {
+            return false;
         }
-        fits
+        let Some(count) = self.count.checked_add(series.count) else { return false };
+        self.count = count;
+        self.more_ids.push_back(id);
+        self.len_bytes += series.len_bytes(id);
+        true
     }
 
     /// The number of messages.
     #[inline]
     pub fn count(&self) -> usize {
-        1 + self.more_ids.len()
+        self.count as usize
     }
 
     /// The total length of the messages.
@@ -100,22 +153,32 @@ impl MessageRun {
     /// completes the message by writing [`MessageRun::rest`].
     #[inline]
     pub fn put_start(&self, out: &mut impl BufMut) {
-        out.put_slice(&self.body[..self.id_offset()]);
-        put_id(self.id, out);
+        if self.id != 0 {
+            out.put_slice(&self.body[self.first.start as usize..self.id_offset()]);
+            put_id(self.id, out);
+        }
     }
 
     /// The part of the first message that [`MessageRun::put_start`] does not write.
     #[inline]
     pub fn rest(&self) -> &[u8] {
-        &self.body[self.id_offset()..]
+        &self.body[self.id_offset()..self.first.end as usize]
     }
 
     /// Removes the first message unless it is the only one. Returns whether it did.
     #[inline]
     pub fn advance(&mut self) -> bool {
-        let Some(next) = self.more_ids.pop_front() else { return false };
-        self.len_bytes -= self.body.len() + id_len(self.id);
-        self.id = next;
+        if self.count == 1 {
+            return false;
+        }
+        self.count -= 1;
+        self.len_bytes -= self.first.len() + id_len(self.id);
+        let mut offset = self.first.end;
+        if offset as usize == self.body.len() {
+            self.id = self.more_ids.pop_front().expect("another message is counted");
+            offset = 0;
+        }
+        self.first = response_at(&self.body, offset);
         true
     }
 
@@ -127,7 +190,7 @@ impl MessageRun {
             Ok(only) => return (only, None),
             Err(run) => run,
         };
-        let mut first = Vec::with_capacity(run.body.len() + id_len(run.id));
+        let mut first = Vec::with_capacity(run.first.len() + id_len(run.id));
         run.put_start(&mut first);
         first.put_slice(run.rest());
         let has_more = run.advance();
@@ -137,8 +200,12 @@ impl MessageRun {
     /// Returns the message without copying it, if the run has only one and it needs no watch ID.
     /// Otherwise returns the run unchanged.
     #[inline]
-    pub fn into_plain(self) -> Result<Bytes, MessageRun> {
-        if self.id == 0 && self.more_ids.is_empty() { Ok(self.body) } else { Err(self) }
+    pub fn into_plain(mut self) -> Result<Bytes, MessageRun> {
+        if self.id != 0 || self.count > 1 {
+            return Err(self);
+        }
+        self.body.advance(self.first.start as usize);
+        Ok(self.body)
     }
 
     /// Returns each message as a separate buffer, which usually requires copying it.
@@ -151,11 +218,12 @@ impl MessageRun {
         })
     }
 
-    /// Where in `body` the watch ID is inserted: after the header's tag (`body[0]`), length
-    /// (`body[1]`) and content. 0 if there is no ID to insert.
+    /// Where in `body` the watch ID is inserted: after the tag, the length and the content of the
+    /// first message's header. The start of the message if there is no ID to insert.
     #[inline]
     fn id_offset(&self) -> usize {
-        if self.id == 0 { 0 } else { 2 + usize::from(self.body[1]) }
+        let start = self.first.start as usize;
+        if self.id == 0 { start } else { start + 2 + usize::from(self.body[start + 1]) }
     }
 }
 

@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use super::{Action, Hub, pb, send};
 use crate::mvcc::VersionId;
 use crate::types::Revision;
+use crate::watch::response::Grouping;
 use crate::watch::transfer::Transfer;
 use crate::watch::watcher::{Phase, Stream, Watcher};
 use crate::watch::{Encode, Event, StreamError, StreamId, WatcherId};
@@ -153,8 +154,19 @@ impl Hub {
         stream.has_large_reads = bytes >= room.min(self.config.history_bytes) / SHARING_MAX;
         events.retain(|event| event.revision < end);
         let through = end.prev();
-        self.send_events(index, &events, through, out);
+        self.send_events(index, &events, self.history_grouping(index, through), out);
         self.share_history(index, &events, from..=through, out);
+    }
+
+    /// A protected watcher reads the history for the server's own reasons, such as a burst of writes or
+    /// a move to another core, and its client must not notice that. Any other watcher has asked for the
+    /// past or has a slow client, and catches up faster with fewer responses.
+    fn history_grouping(&self, index: usize, through: Revision) -> Grouping {
+        if self.history.is_protected(index) {
+            Grouping::ByRevision
+        } else {
+            Grouping::BySize { through }
+        }
     }
 
     /// Continues after the watcher `first` was sent these events, those of the revisions `read`.
@@ -189,7 +201,7 @@ impl Hub {
                 break;
             };
             self.read_budget.spend(events);
-            self.send_events(companion, events, through, out);
+            self.send_events(companion, events, self.history_grouping(companion, through), out);
             index = companion;
         }
         for index in served {
@@ -255,7 +267,7 @@ impl Hub {
         }
         self.history.release(index);
         due.sort_by_key(Event::id);
-        self.send_events(index, &due, watermark, out);
+        self.send_events(index, &due, Grouping::ByRevision, out);
         for event in later {
             self.add_pending(event, vec![number]);
         }

@@ -5,6 +5,10 @@
 //! up from the history later (R11). The header of a response with events has the revision through
 //! which its watcher now has all events, because clients resume from there.
 //!
+//! As in etcd, a watcher that keeps up gets each revision in a response of its own, with that revision
+//! in the header. Some clients read only the first event of a response. Revisions share a response only
+//! if the watcher has started in the past, or has lost its protection (see `pin`) to a slow client.
+//!
 //! A watcher makes bounded [history reads](Action::History) until it is near the watermark, and
 //! then [registers](Action::Register) with the shards and becomes a *live watcher*: the shards send
 //! it each new event. If its stream has no [room](super::outflow) for one, the watcher is

@@ -39,9 +39,13 @@ impl HistoryPin {
         self.protected.remove(&index);
     }
 
+    pub(super) fn is_protected(&self, index: usize) -> bool {
+        self.protected.contains_key(&index)
+    }
+
     /// The pin with which a watcher may read compacted history.
     pub(super) fn of(&self, index: usize) -> Option<Pin> {
-        if self.protected.contains_key(&index) { self.pin.clone() } else { None }
+        if self.is_protected(index) { self.pin.clone() } else { None }
     }
 
     /// Protects a watcher that has brought its pin from another core.

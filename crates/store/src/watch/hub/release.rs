@@ -13,20 +13,15 @@
 
 use std::collections::btree_map::Entry;
 
-use bytes::Bytes;
 use cored_proto::sizes;
 
 use super::{Action, Hub, NO_WATCH_ID, Now, pb, send};
 use crate::probe::{probe, probe_if};
 use crate::types::Revision;
-use crate::watch::response::EncodedHeader;
-use crate::watch::run::id_len;
+use crate::watch::response::{EncodedHeader, Grouping, Recipient};
+use crate::watch::run::{ResponseSeries, id_len};
 use crate::watch::watcher::{Phase, Stream, WatchOptions, Watcher};
 use crate::watch::{Event, MatchedEvent, MessageRun, StreamId};
-
-/// Target size of a response with events. Clients often accept at most 4 MiB per message. A
-/// response ends only between revisions, so a large revision can still exceed that limit.
-const RESPONSE_BYTES: usize = 1 << 20;
 
 /// Limits how many watchers are checked per millisecond, on average, to serve progress requests. A
 /// pending request causes all watchers of its stream to be checked again and again until they are
@@ -43,9 +38,9 @@ struct SharedBatch<'a> {
     events: Vec<&'a Event>,
     bytes: usize,
     needs_history: bool,
-    /// The responses without a watch ID; empty until they are needed.
-    bodies: Vec<Bytes>,
-    /// The encoded length of the watch ID that `bodies` were built for. It affects where a response
+    /// `None` until they are needed.
+    responses: Option<ResponseSeries>,
+    /// The encoded length of the watch ID that `responses` were built for. It affects where a response
     /// is split into fragments.
     id_len: usize,
 }
@@ -214,7 +209,7 @@ impl Hub {
     /// stops being live, and reads the batch from the history later, if its stream has no room for it,
     /// or if the batch has a placeholder or lacks a `prev_kv` that the watcher wants.
     fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
-        let header = self.header(self.watermark);
+        let mut header = self.header(self.watermark);
         let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
         let mut shared = SharedBatch::default();
         let mut rest = touched;
@@ -229,7 +224,7 @@ impl Hub {
                 rest = others;
                 shared.select(watcher, events);
                 if shared.needs_history
-                    || !shared.send(watcher, stream, &header, fragment_bytes, out)
+                    || !shared.send(watcher, stream, &mut header, fragment_bytes, out)
                 {
                     let unsent = std::mem::take(&mut watcher.batch);
                     self.read_again(index, events[unsent[0] as usize].revision, out);
@@ -245,16 +240,15 @@ impl Hub {
         }
     }
 
-    /// Sends events to one watcher, skipping those that it already has or filters out. `revision`
-    /// goes into the response header.
+    /// Sends events to one watcher, skipping those that it already has or filters out.
     pub(super) fn send_events(
         &mut self,
         index: usize,
         events: &[Event],
-        revision: Revision,
+        grouping: Grouping,
         out: &mut Vec<Action>,
     ) {
-        let header = self.header(revision);
+        let mut header = self.header(self.watermark);
         let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
         let watcher = self.watchers.get_mut(index);
         let wanted =
@@ -265,9 +259,8 @@ impl Hub {
         self.sent_events += chosen.len() as u64;
         watcher.quiet = false;
         watcher.next = last.revision.next();
-        encode(&header, watcher, &chosen, fragment_bytes, &mut |body| {
-            send(&mut self.streams, watcher.stream, MessageRun::new(body, watcher.id), out);
-        });
+        let series = header.responses(recipient(watcher, fragment_bytes), &chosen, grouping);
+        send(&mut self.streams, watcher.stream, MessageRun::new(series, watcher.id), out);
     }
 
     /// Sends progress notifications to the stream's idle, synced watchers that requested them, and
@@ -372,29 +365,28 @@ impl<'a> SharedBatch<'a> {
         self.events.extend(watcher.batch.iter().map(|&index| &events[index as usize]));
         self.bytes = self.events.iter().map(|event| event.bytes()).sum();
         self.needs_history = self.events.iter().any(|event| watcher.wants.needs_history(event));
-        self.bodies.clear();
+        self.responses = None;
     }
 
     /// Sends the batch to the watcher last passed to `select`. Returns false if its stream has no room.
     ///
-    /// A single response is sent, if possible, by adding the watcher's ID to the stream's latest
-    /// `MessageRun`. Several always start new runs, so that the fragments of one stay adjacent.
+    /// If possible, this only adds the watcher's ID to the stream's latest `MessageRun`.
     fn send(
         &mut self,
         watcher: &Watcher,
         stream: &mut Stream,
-        header: &EncodedHeader,
+        header: &mut EncodedHeader,
         fragment_bytes: usize,
         out: &mut Vec<Action>,
     ) -> bool {
         if watcher.wants.fragments && self.id_len != id_len(watcher.id) {
-            self.bodies.clear();
+            self.responses = None;
         }
-        if let [body] = &self.bodies[..]
+        if let Some(series) = &self.responses
             && let Some(Action::Send { stream: to, responses }) = out.get_mut(stream.last_send)
             && *to == watcher.stream
             && stream.accepts(MessageRun::ID_BYTES)
-            && responses.try_add(body, watcher.id)
+            && responses.try_add(series, watcher.id)
         {
             stream.outflow.add(MessageRun::ID_BYTES);
             return true;
@@ -402,29 +394,23 @@ impl<'a> SharedBatch<'a> {
         if !stream.accepts(self.bytes) {
             return false;
         }
-        if self.bodies.is_empty() {
+        let series = self.responses.get_or_insert_with(|| {
             self.id_len = id_len(watcher.id);
-            encode(header, watcher, &self.events, fragment_bytes, &mut |body| {
-                self.bodies.push(body)
-            });
-        }
-        for body in &self.bodies {
-            let responses = MessageRun::new(body.clone(), watcher.id);
-            stream.outflow.add(responses.memory_bytes());
-            stream.last_send = out.len();
-            out.push(Action::Send { stream: watcher.stream, responses });
-        }
+            let to = recipient(watcher, fragment_bytes);
+            header.responses(to, &self.events, Grouping::ByRevision)
+        });
+        let responses = MessageRun::new(series.clone(), watcher.id);
+        stream.outflow.add(responses.memory_bytes());
+        stream.last_send = out.len();
+        out.push(Action::Send { stream: watcher.stream, responses });
         true
     }
 }
 
-fn encode(
-    header: &EncodedHeader,
-    &Watcher { id, wants, .. }: &Watcher,
-    events: &[&Event],
-    fragment_bytes: usize,
-    send: &mut dyn FnMut(Bytes),
-) {
-    let fragment_bytes = wants.fragments.then_some(fragment_bytes);
-    header.responses(id, events, wants.previous, RESPONSE_BYTES, fragment_bytes, send);
+fn recipient(watcher: &Watcher, fragment_bytes: usize) -> Recipient {
+    Recipient {
+        id: watcher.id,
+        previous: watcher.wants.previous,
+        fragment_bytes: if watcher.wants.fragments { fragment_bytes } else { usize::MAX },
+    }
 }

@@ -10,6 +10,7 @@ use super::*;
 use crate::mvcc::{Value, VersionRef};
 use crate::types::LeaseId;
 
+mod grouping;
 mod model;
 mod outflow;
 mod pin;
@@ -348,9 +349,9 @@ fn a_watcher_catches_up_in_chunks_then_registers_and_goes_live() {
     harness.assert_idle();
     let had = vec![put("a", 11, ""), put("a", 13, "")];
     harness.call(|hub, _, out| hub.registered(watcher, had, out));
-    assert_eq!(revisions(&harness.response()), [11, 12]);
+    assert_eq!([(); 2].map(|()| revisions(&harness.response())), [[11], [12]]);
     harness.advance(14);
-    assert_eq!(revisions(&harness.response()), [13, 14]);
+    assert_eq!([(); 2].map(|()| revisions(&harness.response())), [[13], [14]]);
     harness.assert_idle();
 }
 
@@ -489,10 +490,9 @@ fn a_large_response_is_fragmented_only_on_request() {
     harness.advance(6);
     assert_eq!(harness.response().events.len(), 5);
     let mut counts = Vec::new();
-    while let Some(Action::Send { responses, .. }) = harness.actions.pop_front() {
-        let (bytes, _) = responses.split_first();
-        assert!(bytes.len() < limit, "{}", bytes.len());
-        let response = pb::WatchResponse::decode(bytes).expect("well-formed");
+    while !harness.actions.is_empty() {
+        let response = harness.response();
+        assert!(response.encoded_len() < limit, "{}", response.encoded_len());
         counts.push((response.events.len(), response.fragment));
     }
     assert_eq!(counts, [(2, true), (2, true), (1, false)]);
@@ -647,10 +647,9 @@ fn void_events_are_never_sent() {
     harness.hub.drop_above(Revision(6));
     harness.matched(&put("a", 7, "real"), &[watcher]);
     harness.advance(7);
-    let response = harness.response();
-    let values =
-        response.events.iter().map(|event| event.kv.as_ref().expect("kv is set").value.clone());
-    assert_eq!(values.collect::<Vec<_>>(), ["kept", "real"]);
+    let values = [(); 2].map(|()| harness.response().events.remove(0).kv.expect("kv is set").value);
+    assert_eq!(values, ["kept", "real"]);
+    harness.assert_idle();
 }
 
 #[test]
