@@ -43,7 +43,7 @@ pub mod stream;
 mod trace;
 pub mod upstream;
 mod validate;
-mod wire;
+pub mod wire;
 
 use std::cell::Cell;
 use std::net::SocketAddr;

@@ -18,7 +18,7 @@ use cored_store::types::KeyRange;
 use cored_store::work::Meter;
 use futures_lite::Stream;
 use prost::Message as _;
-use prost::encoding::{WireType, decode_varint, encode_varint, encoded_len_varint};
+use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
 use crate::ranges::reader::{RangeSummary, Reader};
 use crate::ranges::sorted::{Sorter, WINDOW_BYTES_MIN};
@@ -264,9 +264,11 @@ fn set_field_keys(fields: &mut [u8], key: u8) {
     let mut at = 0;
     while at < fields.len() {
         fields[at] = key;
-        let mut rest = &fields[at + 1..];
-        let Ok(len) = decode_varint(&mut rest) else { return };
-        at = fields.len() - rest.len() + len as usize;
+        let mut rest = &fields[at..];
+        if crate::wire::next_field(&mut rest).is_none() {
+            return;
+        }
+        at = fields.len() - rest.len();
     }
 }
 

@@ -1,8 +1,8 @@
 //! Converts a large response to JSON chunk by chunk. Fields stay in the order in which they arrive.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use cored_api::wire::{self, Value};
 use cored_proto::shape::{Kind, Shape};
-use prost::encoding::decode_varint;
 
 use super::encoding::Encoding;
 use super::write::{self, Failure, Object};
@@ -73,25 +73,24 @@ impl ChunkedJson {
     fn field(&mut self, rest: &mut &[u8], text: &mut BytesMut) -> Result<(), Failure> {
         let (object, _) = self.open.last_mut().expect("the outermost message stays open");
         let mut after = *rest;
-        if let Ok(field) = write::next_value(&mut after, object.shape) {
+        let Some(field) = wire::next_field(&mut after) else { return Ok(()) };
+        let known = write::field_index(object.shape, field.number).zip(field.value);
+        if field.missing_bytes == 0 {
             *rest = after;
-            let Some((index, value)) = field else { return Ok(()) };
+            let Some((index, value)) = known else { return Ok(()) };
             return object.write(index, value, self.encoding, text);
         }
-        let mut content = *rest;
-        let Ok(key) = decode_varint(&mut content) else { return Ok(()) };
-        let Ok(len) = decode_varint(&mut content) else { return Ok(()) };
-        let Some(index) = write::field_index(object.shape, key) else { return Ok(()) };
+        let Some((index, Value::Bytes(content))) = known else { return Ok(()) };
         match object.shape.fields[index].kind {
             Kind::Message(shape) => {
                 object.begin_value(index, text);
-                let end = (self.offset - content.len() as u64).saturating_add(len);
+                let end = self.offset.saturating_add(field.missing_bytes);
                 self.open.push((Object::begin(shape, text), end));
             }
             Kind::Bytes => {
                 object.begin_value(index, text);
                 text.put_u8(b'"');
-                self.bytes_left = len as usize;
+                self.bytes_left = content.len() + field.missing_bytes as usize;
             }
             _ => return Ok(()),
         }

@@ -5,6 +5,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, BytesMut};
+use cored_api::wire::{self, Value};
 use cored_proto::shape::{Field, Kind, Shape};
 use prost::encoding::decode_varint;
 
@@ -18,13 +19,6 @@ pub(crate) enum Failure {
     Malformed,
     /// The client asked for text, but a value is not UTF-8.
     NotUtf8,
-}
-
-/// A field's value as it appears on the wire.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Wire<'a> {
-    Number(u64),
-    Bytes(&'a [u8]),
 }
 
 /// Appends an encoded message as JSON. On failure, `out` holds partial output.
@@ -69,7 +63,7 @@ impl Object {
     pub(super) fn write(
         &mut self,
         at: usize,
-        value: Wire<'_>,
+        value: Value<'_>,
         encoding: Encoding,
         out: &mut BytesMut,
     ) -> Result<(), Failure> {
@@ -77,10 +71,10 @@ impl Object {
         let scalar = !matches!(field.kind, Kind::Message(_) | Kind::String | Kind::Bytes);
         match value {
             // Repeated scalars are packed.
-            Wire::Bytes(mut packed) if field.repeated && scalar => {
+            Value::Bytes(mut packed) if field.repeated && scalar => {
                 while !packed.is_empty() {
                     let number = decode_varint(&mut packed).map_err(|_| Malformed)?;
-                    self.write(at, Wire::Number(number), encoding, out)?;
+                    self.write(at, Value::Number(number), encoding, out)?;
                 }
             }
             _ if !field.repeated && field.oneof.is_none() && is_zero(value, field) => {}
@@ -121,62 +115,52 @@ impl Object {
 
 /// Consumes one field. Returns its index in the shape and its value, or `None` for an unknown
 /// field.
-pub(super) fn next_value<'a>(
+fn next_value<'a>(
     bytes: &mut &'a [u8],
     shape: &'static Shape,
-) -> Result<Option<(usize, Wire<'a>)>, Failure> {
-    let key = decode_varint(bytes).map_err(|_| Malformed)?;
-    let wire = match key & 7 {
-        0 => Wire::Number(decode_varint(bytes).map_err(|_| Malformed)?),
-        2 => {
-            let len = decode_varint(bytes).map_err(|_| Malformed)?;
-            let len = usize::try_from(len).map_err(|_| Malformed)?;
-            Wire::Bytes(bytes.split_off(..len).ok_or(Malformed)?)
-        }
-        fixed @ (1 | 5) => {
-            bytes.split_off(..if fixed == 1 { 8 } else { 4 }).ok_or(Malformed)?;
-            return Ok(None);
-        }
-        _ => return Err(Malformed),
-    };
-    Ok(field_index(shape, key).map(|at| (at, wire)))
+) -> Result<Option<(usize, Value<'a>)>, Failure> {
+    let field = wire::next_field(bytes).ok_or(Malformed)?;
+    if field.missing_bytes > 0 {
+        return Err(Malformed);
+    }
+    Ok(field_index(shape, field.number).zip(field.value))
 }
 
-/// Maps a protobuf field key to its index in the shape.
-pub(super) fn field_index(shape: &Shape, key: u64) -> Option<usize> {
-    shape.fields.binary_search_by_key(&(key >> 3), |field| u64::from(field.number)).ok()
+/// Maps a protobuf field number to its index in the shape.
+pub(super) fn field_index(shape: &Shape, number: u32) -> Option<usize> {
+    shape.fields.binary_search_by_key(&number, |field| field.number).ok()
 }
 
-fn is_zero(value: Wire<'_>, field: &Field) -> bool {
+fn is_zero(value: Value<'_>, field: &Field) -> bool {
     match value {
-        Wire::Number(number) => number == 0,
-        Wire::Bytes(bytes) => bytes.is_empty() && !matches!(field.kind, Kind::Message(_)),
+        Value::Number(number) => number == 0,
+        Value::Bytes(bytes) => bytes.is_empty() && !matches!(field.kind, Kind::Message(_)),
     }
 }
 
 fn write_value(
-    value: Wire<'_>,
+    value: Value<'_>,
     field: &'static Field,
     encoding: Encoding,
     out: &mut BytesMut,
 ) -> Result<(), Failure> {
     match (field.kind, value) {
-        (Kind::Message(shape), Wire::Bytes(bytes)) => message(bytes, shape, encoding, out)?,
-        (Kind::Bytes, Wire::Bytes(bytes)) => {
+        (Kind::Message(shape), Value::Bytes(bytes)) => message(bytes, shape, encoding, out)?,
+        (Kind::Bytes, Value::Bytes(bytes)) => {
             out.put_u8(b'"');
             bytes_unquoted(bytes, encoding, out)?;
             out.put_u8(b'"');
         }
-        (Kind::String, Wire::Bytes(bytes)) => string(&String::from_utf8_lossy(bytes), out),
-        (Kind::Bool, Wire::Number(number)) => {
+        (Kind::String, Value::Bytes(bytes)) => string(&String::from_utf8_lossy(bytes), out),
+        (Kind::Bool, Value::Number(number)) => {
             out.put_slice(if number != 0 { b"true" } else { b"false" });
         }
-        (Kind::Int64, Wire::Number(number)) => {
+        (Kind::Int64, Value::Number(number)) => {
             display(format_args!("\"{}\"", number.cast_signed()), out);
         }
-        (Kind::Uint64, Wire::Number(number)) => display(format_args!("\"{number}\""), out),
-        (Kind::Uint32, Wire::Number(number)) => display(format_args!("{}", number as u32), out),
-        (Kind::Enum(names), Wire::Number(number)) => {
+        (Kind::Uint64, Value::Number(number)) => display(format_args!("\"{number}\""), out),
+        (Kind::Uint32, Value::Number(number)) => display(format_args!("{}", number as u32), out),
+        (Kind::Enum(names), Value::Number(number)) => {
             let number = number as i32;
             match names.values.iter().find(|value| value.1 == number) {
                 Some((name, _)) => display(format_args!("\"{name}\""), out),
