@@ -17,6 +17,7 @@ use cored_proto::call::{CLUSTER_METADATA, ClusterIdentity};
 use futures_lite::future::or;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as HttpBody;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 pub use super::chunk::Chunk;
 use super::frames::FRAME_HEAD_BYTES;
@@ -30,6 +31,9 @@ const TEXT_BYTES_MAX: usize = 256;
 
 /// The header prefix for metadata in the JSON gateway.
 const GATEWAY_PREFIX: &[u8] = b"grpc-metadata-";
+
+/// gRPC requires escaping `%` and all bytes that are not printable ASCII.
+const ESCAPED_IN_MESSAGE: &AsciiSet = &CONTROLS.add(b'%');
 
 const OTHER_CLUSTER: Status =
     Status::fixed(Code::Unavailable, "this member is not known to belong to the expected cluster");
@@ -260,25 +264,10 @@ pub(super) fn status_headers(status: Option<&Status>, headers: &mut HeaderMap) {
     if let Some(status) = status
         && !status.message.is_empty()
     {
-        // gRPC requires escaping `%` and all bytes that are not printable ASCII.
-        let stays = |byte: u8| (b' '..=b'~').contains(&byte) && byte != b'%';
-        let text = HeaderValue::try_from(percent_encoded(status.text(), stays));
+        let text = utf8_percent_encode(status.text(), ESCAPED_IN_MESSAGE).to_string();
+        let text = HeaderValue::try_from(text);
         headers.insert(MESSAGE.clone(), text.expect("only printable ASCII is left"));
     }
-}
-
-/// Percent-encodes every byte for which `stays` returns false.
-pub(super) fn percent_encoded(text: &str, stays: impl Fn(u8) -> bool) -> String {
-    let digit = |number: u8| char::from(b"0123456789ABCDEF"[usize::from(number)]);
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if stays(byte) {
-            out.push(char::from(byte));
-        } else {
-            out.extend(['%', digit(byte >> 4), digit(byte & 15)]);
-        }
-    }
-    out
 }
 
 /// Reads messages from a request body that arrives in chunks of any size. Each message has an

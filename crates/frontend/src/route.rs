@@ -6,19 +6,35 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use cored_api::status::{Code, Status};
-use cored_http2::percent_decoded;
 use http::header::{HeaderMap, HeaderValue, LOCATION};
 use http::{Method as Verb, Request, Response, StatusCode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use super::access::Sender;
 use super::body::{Body, with_reservation};
 use super::listener::Protocols;
 use super::receiving::IncomingBody;
-use super::{ConnectionInfo, Front, endpoints, gateway, grpc, raw, websocket};
+use super::{ConnectionInfo, Front, endpoints, gateway, raw, websocket};
 
 /// Longer paths get a 404 instead of a redirect. A redirect echoes the path, so with HPACK a tiny
 /// request could otherwise cause a large response.
 const REDIRECT_BYTES_MAX: usize = 256;
+
+/// The bytes that Go escapes in the path of a URL.
+const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~')
+    .remove(b'$')
+    .remove(b'&')
+    .remove(b'+')
+    .remove(b',')
+    .remove(b'/')
+    .remove(b':')
+    .remove(b';')
+    .remove(b'=')
+    .remove(b'@');
 
 const CROSS_SITE: Status = Status::fixed(
     Code::PermissionDenied,
@@ -66,7 +82,7 @@ async fn respond<B: IncomingBody>(
     let allowed = access.origin(request.headers());
     let has_gateway = !access.no_gateway;
     if has_gateway && let Some(key) = request.uri().path().strip_prefix(raw::PATH) {
-        let key = Bytes::from(percent_decoded(key.as_bytes()));
+        let key = percent_decode_str(key).collect::<Bytes>();
         let (parts, body) = request.into_parts();
         return raw::respond(front, origin, key, parts, body).await;
     }
@@ -108,10 +124,7 @@ fn cors(headers: &mut HeaderMap, origin: HeaderValue) {
 /// Decodes percent escapes. If the result is not UTF-8, returns the path unchanged, which matches
 /// no route.
 fn decoded(path: &str) -> Cow<'_, str> {
-    if !path.contains('%') {
-        return Cow::Borrowed(path);
-    }
-    String::from_utf8(percent_decoded(path.as_bytes())).map_or(Cow::Borrowed(path), Cow::Owned)
+    percent_decode_str(path).decode_utf8().unwrap_or(Cow::Borrowed(path))
 }
 
 /// Returns where Go's router would redirect a path with `.`, `..` or empty segments, or `None` if
@@ -143,8 +156,7 @@ fn cleaned(path: &str) -> Option<String> {
 /// Redirects to `path`, which is percent-decoded. It is re-escaped as in Go, because browsers would
 /// treat `/\evil.example` as another site's address.
 fn redirect(path: &str, query: Option<&str>) -> Response<Body> {
-    let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@".contains(&byte);
-    let mut location = grpc::percent_encoded(path, stays);
+    let mut location = utf8_percent_encode(path, ESCAPED_IN_PATH).to_string();
     if let Some(query) = query {
         location.extend(["?", query]);
     }

@@ -259,24 +259,11 @@ pub(crate) fn decoded<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item =
 /// Decodes percent escapes and `+`. Returns `None` for an invalid escape; Go also ignores such
 /// parameters.
 fn unescape(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        match first {
-            b'+' => bytes.push(b' '),
-            b'%' => {
-                let digits = std::str::from_utf8(rest.get(..2)?).ok()?;
-                if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-                    return None;
-                }
-                bytes.push(u8::from_str_radix(digits, 16).ok()?);
-                rest = &rest[2..];
-            }
-            other => bytes.push(*other),
-        }
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(is_escape) {
+        return None;
     }
-    Some(bytes)
+    Some(percent_encoding::percent_decode_str(&text.replace('+', " ")).collect())
 }
 
 #[cfg(test)]
