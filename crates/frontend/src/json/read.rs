@@ -110,7 +110,7 @@ impl Transcoder<'_> {
             Kind::Enum(_) => i64::from(integer::<i32>(json)?).cast_unsigned(),
             Kind::String | Kind::Bytes => {
                 let bytes = match (field.kind, self.encoding) {
-                    (Kind::Bytes, Encoding::Base64) => decode_base64(&string()?)?,
+                    (Kind::Bytes, Encoding::Base64) => decode_base64(string()?)?,
                     _ => string()?.into_bytes(),
                 };
                 if keep_zero || !bytes.is_empty() {
@@ -247,7 +247,11 @@ fn integer<T: TryFrom<i128>>(json: &str) -> Option<T> {
     T::try_from(digits.parse::<i128>().ok()?.checked_mul(scale)?).ok()
 }
 
-fn decode_base64(text: &str) -> Option<Vec<u8>> {
+/// Skips line breaks, as Go does. Tools such as `base64` insert them.
+fn decode_base64(mut text: String) -> Option<Vec<u8>> {
+    if text.contains('\n') || text.contains('\r') {
+        text.retain(|character| !matches!(character, '\n' | '\r'));
+    }
     let url_safe = usize::from(text.contains(['-', '_']));
     let unpadded = usize::from(!text.len().is_multiple_of(4));
     BASE64[url_safe][unpadded].decode(text).ok()

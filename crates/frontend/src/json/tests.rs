@@ -45,6 +45,9 @@ fn requests_are_read_as_etcd_reads_them() {
     for (name, text, expected) in [
         ("PutRequest", r#"{"key":"YQ==","prevKv":true}"#, r#"{"key":"YQ==","prev_kv":true}"#),
         ("PutRequest", r#"{"key":"YQ"}"#, r#"{"key":"YQ=="}"#),
+        ("PutRequest", r#"{"key":"YWJj\nYQ==\n"}"#, r#"{"key":"YWJjYQ=="}"#),
+        ("PutRequest", r#"{"key":"YWJj\r\nYQ"}"#, r#"{"key":"YWJjYQ=="}"#),
+        ("PutRequest", r#"{"key":"\nY-\n_Q\r\n"}"#, r#"{"key":"Y+/Q"}"#),
         ("PutRequest", r#"{"key":"Y-_Q"}"#, r#"{"key":"Y+/Q"}"#),
         ("PutRequest", r#"{"key":"Y\u002b\/Q"}"#, r#"{"key":"Y+/Q"}"#),
         ("PutRequest", r#" {"key" : null , "value":""} "#, "{}"),
