@@ -45,6 +45,29 @@ fn a_ttl_grants_a_lease_whose_id_works_everywhere() {
     }
 }
 
+#[test]
+fn a_raw_put_accepts_a_lease_id_in_both_notations() {
+    let server = Server::start();
+    let grant = |id: i64| {
+        let request = serde_json::json!({"ID": id.to_string(), "TTL": 600});
+        assert_eq!(server.call("/v3/lease/grant", &request).0, 200);
+    };
+    let put = |text: &str| raw(&server, "PUT", &format!("a?lease={text}"), "");
+    assert_eq!(put("1234567890123456").status, 404);
+    for id in [16, 10, 1_234_567_890_123_456, -123_456_789_012_345, 0x2345_6789_0123_4567, i64::MIN]
+    {
+        grant(id);
+        let hexadecimal = format!("{id:016x}");
+        for text in [&id.to_string(), &hexadecimal] {
+            assert_eq!(put(text).header("kv-lease"), hexadecimal, "{text}");
+        }
+    }
+    grant(0x1234_5678_9012_3456);
+    let ambiguous = put("1234567890123456");
+    assert_eq!(ambiguous.status, 400);
+    assert_has(&ambiguous.text(), &["1311768467284833366", "000462d53c8abac0"]);
+}
+
 /// Sends a request with the body `v` and further header lines to `/v3/kv/raw/`.
 fn raw(server: &Server, verb: &str, path: &str, headers: &str) -> common::http::Response {
     let mut http = server.http();

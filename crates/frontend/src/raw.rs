@@ -187,13 +187,39 @@ fn lease_header(id: i64) -> HeaderValue {
     }
 }
 
-/// Parses 16 hexadecimal digits, as `coredctl` prints them. The JSON gateway has to use decimal IDs,
-/// so any other length is decimal.
-fn parse_lease(text: &str) -> Option<i64> {
-    if text.len() == 16 {
-        return u64::from_str_radix(text, 16).ok().map(u64::cast_signed);
+/// Reads `?lease=`: 16 hexadecimal digits, as `coredctl` prints an ID, or a decimal number, as the JSON
+/// gateway does. Text that can be both names the lease that exists.
+async fn named_lease(
+    front: &Front,
+    origin: &ConnectionInfo,
+    parts: &Parts,
+    text: &str,
+) -> Result<i64, Status> {
+    let decimal = text.parse::<i64>().ok();
+    if text.len() != 16 {
+        return decimal.ok_or_else(|| invalid_value("lease", text));
     }
-    text.parse().ok()
+    // The gateway prints no leading zeros.
+    let decimal = decimal.filter(|id| id.to_string() == text);
+    let hexadecimal = u64::from_str_radix(text, 16).ok().map(u64::cast_signed);
+    let Some((hexadecimal, decimal)) = hexadecimal.zip(decimal) else {
+        return hexadecimal.or(decimal).ok_or_else(|| invalid_value("lease", text));
+    };
+    let exists = async |id| {
+        let query = pb::LeaseTimeToLiveRequest { id, keys: false };
+        let lease = ask(front, origin, parts, Method::LeaseTimeToLive, query).await?;
+        Ok::<_, Status>(lease.granted_ttl > 0)
+    };
+    if !exists(decimal).await? {
+        return Ok(hexadecimal);
+    }
+    if !exists(hexadecimal).await? {
+        return Ok(decimal);
+    }
+    Err(invalid(&format!(
+        "two leases match {text}: use {hexadecimal} for the one with this hexadecimal ID, \
+         or {decimal:016x} for the one with this decimal ID"
+    )))
 }
 
 fn etag(mod_revision: i64) -> HeaderValue {
@@ -284,9 +310,7 @@ async fn write<B: IncomingBody>(
         Some(("ttl", text)) => {
             ttl_s = Some(go::parse_ttl(&text).map_err(|_| invalid_value("ttl", &text))?);
         }
-        Some((name, text)) => {
-            lease = parse_lease(&text).ok_or_else(|| invalid_value(name, &text))?
-        }
+        Some((_, text)) => lease = named_lease(front, origin, parts, &text).await?,
     }
     let receive = async |bytes_max| {
         let key = key.clone();
