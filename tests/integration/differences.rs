@@ -15,11 +15,11 @@ const TEXT: u8 = 0x81;
 const PING: u8 = 0x89;
 const PONG: u8 = 0x8a;
 
-struct WebSocket(BufReader<TcpStream>);
+pub struct WebSocket(BufReader<TcpStream>);
 
 impl WebSocket {
-    fn open(server: &Server, path: &str, request: &Value) -> WebSocket {
-        let mut socket = BufReader::new(server.socket());
+    pub fn open(port: u16, path: &str, request: &Value) -> WebSocket {
+        let mut socket = BufReader::new(common::http::socket(port));
         let head = format!(
             "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
              Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
@@ -43,7 +43,7 @@ impl WebSocket {
     }
 
     /// Parses the next frame other than a pong as a whole message.
-    fn receive(&mut self) -> Value {
+    pub fn receive(&mut self) -> Value {
         let head = self.read(2);
         let len = match head[1] {
             126 => self.read(2),
@@ -69,7 +69,7 @@ fn read_head(socket: &mut BufReader<TcpStream>) -> Vec<String> {
 fn a_websocket_message_is_one_frame_even_while_its_client_pings() {
     let server = Server::start();
     let keys = json!({ "key": b64("a"), "range_end": b64("b") });
-    let mut watch = WebSocket::open(&server, "/v3/watch", &json!({ "create_request": keys }));
+    let mut watch = WebSocket::open(server.port(), "/v3/watch", &json!({ "create_request": keys }));
     watch.receive();
     let sizes = [1000, 30_000, 1 << 20, 1 << 20, 1 << 20, 1 << 20, 1 << 20];
     for (at, size) in sizes.into_iter().enumerate() {
@@ -80,7 +80,7 @@ fn a_websocket_message_is_one_frame_even_while_its_client_pings() {
     while events < sizes.len() {
         events += watch.receive()["result"]["events"].as_array().expect("events").len();
     }
-    let range = WebSocket::open(&server, "/v3/kv/range", &keys).receive();
+    let range = WebSocket::open(server.port(), "/v3/kv/range", &keys).receive();
     assert_eq!(range["kvs"].as_array().map(Vec::len), Some(sizes.len()));
 }
 
@@ -116,7 +116,7 @@ fn metrics_are_compressed_for_a_client_that_accepts_it() {
         let request = format!("GET /metrics HTTP/1.0\r\nAccept-Encoding: {accepted}\r\n\r\n");
         socket.get_mut().write_all(request.as_bytes()).expect("sent");
         let head = read_head(&mut socket);
-        assert_eq!(head.contains(&"content-encoding: gzip".into()), is_compressed, "{accepted}");
+        assert_eq!(head.contains(&"Content-Encoding: gzip".into()), is_compressed, "{accepted}");
         let mut start = [0; 2];
         socket.read_exact(&mut start).expect("a body");
         assert_eq!(start, if is_compressed { [0x1f, 0x8b] } else { *b"# " });
@@ -203,7 +203,7 @@ fn a_website_can_write_only_if_its_origin_is_listed() {
     assert!(put(&server, "https://b.example").starts_with("HTTP/1.1 403 "));
     assert_eq!(server.get("k"), None);
     let response = put(&server, "https://a.example");
-    assert!(response.contains("access-control-allow-origin: https://a.example"), "{response}");
+    assert!(response.contains("Access-Control-Allow-Origin: https://a.example"), "{response}");
     assert_eq!(server.get("k").as_deref(), Some("v"));
 }
 
@@ -232,7 +232,7 @@ fn a_rebound_name_gets_nothing_from_a_local_server() {
         (port, "GET /v3/watch"),
         (port, "OPTIONS /v3/kv/put"),
         (port, "GET /"),
-        (port, "GET /health"),
+        (port, "GET /health/conditions"),
         (port, "GET /debug/vars"),
         (metrics, "GET /metrics"),
     ] {
@@ -241,6 +241,11 @@ fn a_rebound_name_gets_nothing_from_a_local_server() {
         assert!(response.text().contains("--host-whitelist"), "{line}");
     }
     assert_eq!(server.get("k"), None);
+    for line in ["GET /health", "GET /livez", "GET /readyz"] {
+        for port in [port, metrics] {
+            assert_eq!(get(port, line, "balancer.example").status, 200, "{line}");
+        }
+    }
     let machine = rustix::system::uname();
     for host in ["member.example", "localhost", "[::1]", &machine.nodename().to_string_lossy()] {
         assert_eq!(get(port, "POST /v3/kv/put", host).status, 200, "{host}");

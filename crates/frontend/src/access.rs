@@ -80,7 +80,7 @@ impl Access {
         if !self.hosts.is_empty() && !sender.is_monitoring {
             return false;
         }
-        if self.is_own(host) {
+        if self.is_own(host) || is_health_check(path) {
             return true;
         }
         if sender.is_loopback {
@@ -184,6 +184,13 @@ fn is_public(path: &str) -> bool {
     path == "/version" || endpoints::is_monitoring(path)
 }
 
+/// Whether the page only says if the member works. Load balancers and probes ask for that under names
+/// that the member cannot know, also through a proxy on loopback.
+fn is_health_check(path: &str) -> bool {
+    // `/livez` and `/readyz` have a page for each of their checks.
+    path == "/health" || matches!(path.split('/').nth(1), Some("livez" | "readyz"))
+}
+
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
@@ -246,7 +253,7 @@ mod tests {
     #[test]
     fn loopback_serves_only_the_members_own_names() {
         let access = Access { own_hosts: vec!["member.example".to_owned()], ..listing(&["*"]) };
-        let serves = |headers: &[(&str, &str)]| serves(&access, LOCAL, "GET /health", headers);
+        let serves = |headers: &[(&str, &str)]| serves(&access, LOCAL, "GET /version", headers);
         for host in ["LocalHost.:1", "a.localhost", "10.0.0.1:1", "[::1]", "Member.example.:1"] {
             assert!(serves(&[("host", host), ("accept-language", "en")]), "{host}");
         }
@@ -255,6 +262,18 @@ mod tests {
         }
         assert!(serves(&[]) && serves(&[("host", "upstream")]));
         assert!(!serves(&[("host", "upstream"), ("accept-language", "en")]));
+    }
+
+    #[test]
+    fn only_the_health_checks_are_served_on_loopback_under_any_name() {
+        let headers = [("host", "a.example:1"), ("user-agent", "Mozilla/5.0")];
+        let serves = |path| serves(&Access::default(), LOCAL, &format!("GET {path}"), &headers);
+        for path in ["/health", "/livez", "/readyz", "/readyz/data_corruption"] {
+            assert!(serves(path), "{path}");
+        }
+        for path in ["/", "/health/conditions", "/metrics", "/livezz", "/v3/kv/raw/livez"] {
+            assert!(!serves(path), "{path}");
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! each poll.
 
 use std::convert::Infallible;
-use std::future::{Future, poll_fn};
+use std::future::{Future, pending, poll_fn};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use cored_api::shares::memory::Account;
 use cored_http2::PREFACE;
 use futures_lite::future::or;
+use http::StatusCode;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{HttpService, service_fn};
@@ -202,12 +203,18 @@ async fn serve_http1(
 ) -> Result<(), CloseReason> {
     let service = service_fn(|request| {
         // Boxed, because hyper moves the future several times.
-        Box::pin(async move { Ok::<_, Infallible>(route::serve(front, origin, request).await) })
+        Box::pin(async move {
+            let response = route::serve(front, origin, request).await;
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                // `websocket::serve` sends the handshake.
+                pending::<()>().await;
+            }
+            Ok::<_, Infallible>(response)
+        })
     });
     let mut connection = http1_settings(front).serve_connection(socket.clone(), service);
-    let driven = drive(Pin::new(&mut connection), socket, ticket, &origin.footprint);
-    or(driven, detect_stall(&origin.memory)).await?;
-    let Some(upgrade) = origin.upgrade.take() else { return Ok(()) };
+    let driven = drive(Pin::new(&mut connection), socket, ticket, origin);
+    let Some(upgrade) = or(driven, detect_stall(&origin.memory)).await? else { return Ok(()) };
     let early = connection.into_parts().read_buf;
     let websocket = websocket::serve(front, origin, *upgrade, socket.clone(), early, ticket);
     or(websocket, detect_stall(&origin.memory)).await
@@ -226,6 +233,8 @@ fn http1_settings(front: &Front) -> http1::Builder {
         // Without vectored writes, hyper copies the whole response into its own buffer, which
         // releases the response's memory reservation before the client has received it.
         .writev(true)
+        // Some clients recognize a header only as etcd spells it, such as `Transfer-Encoding`.
+        .title_case_headers(true)
         .header_read_timeout(front.config.limits.head_timeout)
         .max_buf_size(HEAD_BYTES_MAX);
     settings
@@ -247,13 +256,13 @@ async fn speaks_http2<O: Owner>(
     .await
 }
 
-/// Polls hyper until the connection closes, flushing its output after each poll.
+/// Polls hyper until the connection closes or is upgraded, flushing its output after each poll.
 async fn drive<S>(
     mut connection: Pin<&mut http1::Connection<Socket<Front>, S>>,
     socket: &Socket<Front>,
     ticket: &mut Ticket,
-    footprint: &Footprint,
-) -> Result<(), CloseReason>
+    origin: &ConnectionInfo,
+) -> Result<Option<Box<websocket::Upgrade>>, CloseReason>
 where
     S: HttpService<Incoming, ResBody = Body>,
     S::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -272,10 +281,17 @@ where
         socket.reset_read_budget();
         let polled = connection.as_mut().poll(cx).map_err(CloseReason::Http1);
         let sent = socket.poll_send(cx);
-        footprint.report(1, socket.buffer_bytes());
+        origin.footprint.report(1, socket.buffer_bytes());
         match sent {
             Poll::Ready(Err(error)) => Poll::Ready(Err(CloseReason::Socket(error))),
-            _ => polled,
+            // hyper must first pass on what it has left of an earlier response.
+            _ if polled.is_pending()
+                && socket.is_flushed()
+                && let Some(upgrade) = origin.upgrade.take() =>
+            {
+                Poll::Ready(Ok(Some(upgrade)))
+            }
+            _ => polled.map_ok(|()| None),
         }
     })
     .await

@@ -119,6 +119,8 @@ struct State {
     offered_bytes: usize,
     /// Bytes written since the send queue was last measured.
     unmeasured_bytes: usize,
+    /// Whether hyper has flushed since its last write, so that it holds no output.
+    is_flushed: bool,
     closed: bool,
 }
 
@@ -172,6 +174,7 @@ impl<O: Owner> Socket<O> {
             read: 0,
             offered_bytes: 0,
             unmeasured_bytes: 0,
+            is_flushed: true,
             closed: false,
         };
         Ok(Socket { owner, state: Rc::new(RefCell::new(state)) })
@@ -240,6 +243,16 @@ impl<O: Owner> Socket<O> {
 
     pub(super) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.state.borrow_mut().poll_send(cx, &*self.owner)
+    }
+
+    /// Sends the output only if its buffer is full, so that small messages share a write.
+    pub(super) fn poll_room(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.state.borrow_mut().poll_room(cx, &*self.owner)
+    }
+
+    /// Whether hyper has written all its output to this socket.
+    pub(super) fn is_flushed(&self) -> bool {
+        self.state.borrow().is_flushed
     }
 
     /// Receives bytes into `into`. Returns false at EOF.
@@ -322,6 +335,13 @@ impl<O: Owner> Socket<O> {
 }
 
 impl State {
+    fn poll_room(&mut self, cx: &mut Context<'_>, owner: &impl Owner) -> Poll<io::Result<()>> {
+        if self.buffered_bytes() < BUFFERED_MAX {
+            return Poll::Ready(Ok(()));
+        }
+        self.poll_send(cx, owner)
+    }
+
     fn poll_send(&mut self, cx: &mut Context<'_>, owner: &impl Owner) -> Poll<io::Result<()>> {
         loop {
             while self.sent < self.out.len() {
@@ -456,9 +476,8 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
-        if state.buffered_bytes() >= BUFFERED_MAX {
-            ready!(state.poll_send(cx, &*self.owner))?;
-        }
+        state.is_flushed = false;
+        ready!(state.poll_room(cx, &*self.owner))?;
         if state.out.is_empty() && bytes.len() >= DIRECT_MIN && state.session.is_none() {
             let count = ready!(state.stream.poll_write(cx, bytes))?;
             self.owner.sent(count);
@@ -472,6 +491,7 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
 
     /// Always ready: the connection's task flushes after each poll of hyper.
     fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.state.borrow_mut().is_flushed = true;
         Poll::Ready(Ok(()))
     }
 

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use cored_net::tls::{self, Handshakes, Priority, Session};
 use http::header::{HOST, HeaderValue};
 use http::{Request, StatusCode};
+use httparse::EMPTY_HEADER;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::Page;
@@ -37,6 +38,9 @@ const SILENT_MAX: usize = 64;
 
 /// The most of a request that is read.
 const HEAD_BYTES_MAX: usize = 8 << 10;
+
+/// The most headers of a request, as in hyper.
+const HEADERS_MAX: usize = 100;
 
 /// The most TLS connections at a time, and how long each has for its handshake, and for its request.
 const SECURE_MAX: usize = 64;
@@ -140,14 +144,14 @@ fn serve(
             // A long URL could push the host out of a head that fills the buffer.
             if listener.security != Security::Tls
                 && len_bytes < HEAD_BYTES_MAX
-                && let Some(path) = probed_path(head)
+                && let Some(Probe { path, request }) = Probe::parse(head)
             {
                 let sender = Sender {
                     is_loopback: is_loopback(&connection.stream),
                     is_monitoring: listener.offer == Protocols::Monitoring,
                     has_certificate: false,
                 };
-                let page = match access.rejection(&with_host(head), path, sender) {
+                let page = match access.rejection(&request, path, sender) {
                     Some(text) => {
                         let status = StatusCode::MISDIRECTED_REQUEST.as_u16();
                         Page { status, content_type: TEXT, body: text.into() }
@@ -192,26 +196,34 @@ fn serve(
     }
 }
 
-/// The path of a complete request for a monitoring endpoint.
-fn probed_path(head: &[u8]) -> Option<&str> {
-    let target = str::from_utf8(head).ok()?.strip_prefix("GET ")?;
-    let (target, _) = target.split_once(" HTTP/1.")?;
-    let path = target.split('?').next()?;
-    is_monitoring(path).then_some(path)
+/// A `GET` of a monitoring endpoint.
+struct Probe<'a> {
+    path: &'a str,
+    /// Has only the `Host` header.
+    request: Request<()>,
 }
 
-/// A request that has only the `Host` header of `head`.
-fn with_host(head: &[u8]) -> Request<()> {
-    let mut request = Request::new(());
-    for line in head.split(|byte| *byte == b'\n') {
-        if let Some((name, value)) = line.split_at_checked("host:".len())
-            && name.eq_ignore_ascii_case(b"host:")
-            && let Ok(host) = HeaderValue::from_bytes(value.trim_ascii())
-        {
-            request.headers_mut().append(HOST, host);
+impl Probe<'_> {
+    /// `head` may be incomplete, but must include the request line.
+    fn parse(head: &[u8]) -> Option<Probe<'_>> {
+        let mut headers = [EMPTY_HEADER; HEADERS_MAX];
+        let mut parsed = httparse::Request::new(&mut headers);
+        parsed.parse(head).ok()?;
+        let path = parsed.path?.split('?').next()?;
+        if parsed.method != Some("GET") || parsed.version.is_none() || !is_monitoring(path) {
+            return None;
         }
+        let mut request = Request::new(());
+        for header in parsed.headers.iter().filter(|it| it.name.eq_ignore_ascii_case("host")) {
+            request.headers_mut().append(HOST, HeaderValue::from_bytes(header.value).ok()?);
+        }
+        Some(Probe { path, request })
     }
-    request
+}
+
+fn is_incomplete(head: &[u8]) -> bool {
+    let mut headers = [EMPTY_HEADER; HEADERS_MAX];
+    httparse::Request::new(&mut headers).parse(head).is_ok_and(|status| status.is_partial())
 }
 
 /// Never blocks: the pages are far smaller than a new socket's buffer.
@@ -224,7 +236,7 @@ fn respond(mut stream: &TcpStream, page: &Page) -> io::Result<()> {
 
 fn encode(page: &Page) -> Vec<u8> {
     let head = format!(
-        "HTTP/1.1 {}\r\ncontent-type: {}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
+        "HTTP/1.1 {}\r\nContent-Type: {}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
         StatusCode::from_u16(page.status).unwrap_or_default(),
         page.content_type,
         page.body.len()
@@ -260,7 +272,7 @@ fn respond_securely(mut stream: &TcpStream, session: &mut Session, page: Render)
     let began = Instant::now();
     let mut head = [0; HEAD_BYTES_MAX];
     let mut len_bytes = 0;
-    while !head[..len_bytes].windows(4).any(|end| end == b"\r\n\r\n") {
+    while is_incomplete(&head[..len_bytes]) {
         match session.read(&mut stream, &mut head[len_bytes..]) {
             Ok(0) => break,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -270,7 +282,7 @@ fn respond_securely(mut stream: &TcpStream, session: &mut Session, page: Render)
             read => len_bytes += read?,
         }
     }
-    let path = probed_path(&head[..len_bytes]).unwrap_or("/");
+    let path = Probe::parse(&head[..len_bytes]).map_or("/", |probe| probe.path);
     let mut sealed = Vec::new();
     session.seal(&encode(&page(path)), &mut sealed)?;
     session.close(&mut sealed);
@@ -309,10 +321,15 @@ mod tests {
             response.starts_with("HTTP/1.1 503 ") && response.ends_with("\r\n\r\n/readyz"),
             "{response}"
         );
+        assert!(response.contains("\r\nContent-Length: 7\r\n"), "{response}");
 
-        for (host, status) in [("localhost:1", "503"), ("rebound.example:1", "421")] {
+        for (path, host, status) in [
+            ("/metrics", "localhost:1", "503"),
+            ("/metrics", "rebound.example:1", "421"),
+            ("/readyz", "balancer.example:1", "503"),
+        ] {
             response.clear();
-            let request = format!("GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n");
+            let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
             send(request.as_bytes()).read_to_string(&mut response).expect("a response");
             assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
         }

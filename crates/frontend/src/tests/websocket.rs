@@ -90,6 +90,30 @@ fn a_stream_sends_a_message_per_line_until_the_client_closes() {
 }
 
 #[test]
+fn the_handshake_follows_an_earlier_response_and_has_the_spelling_of_the_rfc() {
+    let server = TestServer::open();
+    let mut stream = server.connect();
+    let requests = format!("GET / HTTP/1.1\r\nHost: x\r\n\r\n{}", request("/v3/watch", ""));
+    stream.write_all(requests.as_bytes()).expect("sent");
+    let expected = format!(
+        "{}HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+         Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n",
+        crate::endpoints::INDEX_HTML
+    );
+    let mut byte = [0];
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        stream.read_exact(&mut byte).expect("a response");
+        head.push(byte[0]);
+    }
+    let head = String::from_utf8(head).expect("text");
+    assert!(head.contains("\r\nContent-Length: "), "{head}");
+    let mut rest = vec![0; expected.len()];
+    stream.read_exact(&mut rest).expect("both responses");
+    assert_eq!(String::from_utf8_lossy(&rest), expected);
+}
+
+#[test]
 fn a_unary_call_has_one_response_and_accepts_a_token() {
     let server = TestServer::open();
     let token = "Sec-WebSocket-Protocol: Bearer, t1\r\n";

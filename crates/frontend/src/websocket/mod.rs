@@ -26,8 +26,8 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use futures_lite::future::or;
 use http::header::{
-    AUTHORIZATION, CONNECTION, HeaderMap, HeaderName, HeaderValue, SEC_WEBSOCKET_ACCEPT,
-    SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
+    AUTHORIZATION, CONNECTION, HeaderMap, HeaderName, HeaderValue, SEC_WEBSOCKET_KEY,
+    SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode, Version};
@@ -45,8 +45,10 @@ use outbox::Outbox;
 /// How long to wait for the client's close frame after sending ours.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An accepted upgrade request. The connection becomes a WebSocket once the response is sent.
+/// An accepted upgrade request. The connection becomes a WebSocket once the handshake is sent.
 pub(super) struct Upgrade {
+    /// The response. hyper cannot spell its header names as RFC 6455 and etcd do.
+    handshake: String,
     /// The gateway path below `/v3/`.
     path: String,
     parts: Parts,
@@ -66,7 +68,8 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     values.flat_map(|value| value.split(',')).any(|part| part.trim().eq_ignore_ascii_case(token))
 }
 
-/// Validates an upgrade request and returns the handshake response.
+/// Validates an upgrade request. Returns an error response, or status 101 if the connection must be
+/// passed to [`serve`].
 pub(super) fn accept(
     front: &Front,
     origin: &ConnectionInfo,
@@ -85,25 +88,27 @@ pub(super) fn accept(
         response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         return response;
     }
-    let mut response = Response::new(Body::Nothing);
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let headers = response.headers_mut();
-    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    headers.insert(SEC_WEBSOCKET_ACCEPT, accept_key(key));
+    let mut handshake = format!(
+        "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+         Sec-WebSocket-Accept: {}\r\n",
+        accept_key(key)
+    );
     if let Some(token) = token(&parts.headers) {
-        headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
+        handshake.push_str("Sec-WebSocket-Protocol: Bearer\r\n");
         parts.headers.insert(AUTHORIZATION, token);
     }
+    handshake.push_str("\r\n");
     parts.method = Verb::POST;
-    origin.upgrade.set(Some(Box::new(Upgrade { path: path.to_owned(), parts })));
+    origin.upgrade.set(Some(Box::new(Upgrade { handshake, path: path.to_owned(), parts })));
+    let mut response = Response::new(Body::Nothing);
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response
 }
 
 /// Computes `Sec-WebSocket-Accept` (RFC 6455, section 4.2.2).
-fn accept_key(key: &[u8]) -> HeaderValue {
+fn accept_key(key: &[u8]) -> String {
     let hash = Sha1::new().chain_update(key).chain_update("258EAFA5-E914-47DA-95CA-C5AB0DC85B11");
-    HeaderValue::try_from(BASE64_STANDARD.encode(hash.finalize())).expect("ASCII")
+    BASE64_STANDARD.encode(hash.finalize())
 }
 
 /// Extracts the auth token. Browsers send it as a subprotocol, since scripts cannot set headers.
@@ -113,8 +118,8 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("Bearer {}", token.trim())).ok()
 }
 
-/// Serves a connection once the response from [`accept`] is written. `early` holds the bytes that
-/// arrived along with the upgrade request.
+/// Sends the handshake, and serves the connection. `early` holds the bytes that arrived along with the
+/// upgrade request.
 pub(super) async fn serve(
     front: &Rc<Front>,
     origin: &ConnectionInfo,
@@ -126,7 +131,8 @@ pub(super) async fn serve(
     let inbox = Inbox::new(socket.clone(), &early);
     let outbox = Outbox::new(&socket, &inbox);
     let session = async {
-        let Upgrade { path, parts } = upgrade;
+        let Upgrade { handshake, path, parts } = upgrade;
+        socket.push(|out| out.extend_from_slice(handshake.as_bytes()));
         let request = inbox.clone();
         let respond = async {
             let response = gateway::respond(front, origin, &path, parts, request).await;

@@ -20,6 +20,7 @@ use crate::socket::{BUFFERED_MAX, Socket};
 /// The sending side of a WebSocket.
 ///
 /// A large frame is written in parts, with backpressure. No control frame can be sent in between.
+/// Small frames stay in the socket's buffer, which the connection's task sends after each poll.
 pub(super) struct Outbox<'a> {
     socket: &'a Socket<Front>,
     inbox: &'a Inbox<Front>,
@@ -79,7 +80,7 @@ impl<'a> Outbox<'a> {
             self.socket.push(|out| out.extend_from_slice(part));
             left_bytes -= part.len();
             self.is_in_frame.set(left_bytes > 0);
-            poll_fn(|cx| self.socket.poll_send(cx)).await?;
+            poll_fn(|cx| self.socket.poll_room(cx)).await?;
         }
         Ok(())
     }
