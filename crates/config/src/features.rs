@@ -1,5 +1,5 @@
-//! etcd 3.7's feature gates: `--feature-gates Name=true,Other=false`. All are accepted, but few
-//! have an effect in cored.
+//! The feature gates of etcd 3.7 and of etcd's main branch: `--feature-gates Name=true,Other=false`.
+//! All are accepted, but few have an effect in cored.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ pub const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
 /// A member compares its data with its peers before serving clients.
 pub const INITIAL_CORRUPT_CHECK: &str = "InitialCorruptCheck";
 
-const FEATURES: [Feature; 11] = [
+const FEATURES: [Feature; 12] = [
     alpha(ALL_ALPHA),
     beta(ALL_BETA, false),
     // Off by default in etcd, where it reads the whole store in one pass.
@@ -38,6 +38,7 @@ const FEATURES: [Feature; 11] = [
     alpha(INITIAL_CORRUPT_CHECK),
     alpha("LeaseCheckpoint"),
     alpha("LeaseCheckpointPersist"),
+    beta("NonBlockingDefrag", true),
     alpha("PriorityRequest"),
     alpha("SetMemberLocalAddr"),
     alpha("StopGRPCServiceOnDefrag"),

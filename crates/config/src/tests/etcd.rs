@@ -89,6 +89,7 @@ fn feature_gate_errors_match_etcd() {
         line.strip_prefix(&head).expect("the flag and its value").to_owned()
     };
     assert!(with(&["--feature-gates=CompactHashCheck=true,AllBeta=false"], &[]).is_ok());
+    assert!(with(&["--feature-gates=NonBlockingDefrag=false"], &[]).is_ok());
     assert_eq!(rejected("Foo=true"), "unrecognized feature gate: Foo");
     assert_eq!(rejected("Foo=true,AllBeta"), "missing bool value for AllBeta");
     assert_eq!(
