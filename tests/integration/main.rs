@@ -18,6 +18,7 @@ mod commands;
 mod conditions;
 mod corrupt_responses;
 mod costs;
+mod current_watchers;
 mod dev;
 mod differences;
 mod drop_in;

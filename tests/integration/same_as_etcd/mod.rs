@@ -1,5 +1,6 @@
 //! Differential test: sends the same random requests to etcd and cored, and compares complete
-//! responses, errors and events.
+//! responses, errors and events. For a watcher that has not started in the past, it also compares which
+//! events share a response. [`framing`] adds concurrent writes, and the bytes of HTTP/1.1 heads.
 //!
 //! Each round starts two new servers. In every second round, cored's keys span several shards. When
 //! a response differs, the round is shrunk to fewer and fewer requests, and those remaining are
@@ -20,6 +21,7 @@
 
 mod client;
 mod compare;
+mod framing;
 mod json;
 mod pair;
 mod requests;

@@ -4,7 +4,7 @@
 //! points ([`Pair::settle`]). A watcher of all keys on etcd determines how many events every other
 //! watcher must receive.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -60,6 +60,9 @@ struct WatchStream {
     /// The events by watch ID. Also holds cancellations caused by a compaction, and progress
     /// notifications (under [`ALL`]).
     events: BTreeMap<i64, Vec<Value>>,
+    /// The watchers that have not started in the past. Each of their events also records the header of
+    /// its response, and its position in it. The servers may batch the history differently.
+    current: BTreeSet<i64>,
 }
 
 /// The state that a watcher should have on both servers.
@@ -291,7 +294,16 @@ impl Pair {
             compacted: start > 0 && start <= revision && start < compacted,
             caught_up: start == 0 || start > revision,
         };
-        self.watched[at].insert(number(&created["watch_id"]), watcher);
+        let id = number(&created["watch_id"]);
+        for side in [&mut self.etcd, &mut self.cored] {
+            let current = &mut side.listening(at).current;
+            if watcher.caught_up {
+                current.insert(id);
+            } else {
+                current.remove(&id);
+            }
+        }
+        self.watched[at].insert(id, watcher);
         Ok(())
     }
 
@@ -447,7 +459,12 @@ impl Side {
 
 impl WatchStream {
     fn new(stream: Stream) -> WatchStream {
-        WatchStream { stream, control: VecDeque::new(), events: BTreeMap::new() }
+        WatchStream {
+            stream,
+            control: VecDeque::new(),
+            events: BTreeMap::new(),
+            current: BTreeSet::new(),
+        }
     }
 
     /// The next response to a create or cancel request.
@@ -478,8 +495,13 @@ impl WatchStream {
         without_identity(&mut response);
         let id = number(&response["watch_id"]);
         let is_control = response["created"] == true || response["canceled"] == true;
+        let header = response["header"].clone();
         if let Some(Value::Array(events)) = response.get_mut("events") {
-            // Flatten the events, since servers may batch revisions differently.
+            if self.current.contains(&id) {
+                for (position, event) in events.iter_mut().enumerate() {
+                    event["response"] = json!({"header": header, "position": position});
+                }
+            }
             self.events.entry(id).or_default().append(events);
         } else if is_control && response.get("compact_revision").is_none() {
             self.control.push_back(response);

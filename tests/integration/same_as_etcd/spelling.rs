@@ -49,9 +49,11 @@ impl Spelling {
         match value {
             Value::Object(_) => self.object(value),
             Value::Array(list) => list.into_iter().map(|value| self.field(name, value)).collect(),
-            Value::String(text) if BYTES.contains(&name) => match self.random.below(4) {
+            Value::String(text) if BYTES.contains(&name) => match self.random.below(5) {
                 0 => json!(text.trim_end_matches('=')),
                 1 => json!(text.replace('+', "-").replace('/', "_")),
+                // etcd counts line breaks when it decides whether the text is padded.
+                2 => json!(format!("\r\n{text}\r\n")),
                 _ => json!(text),
             },
             Value::String(text) if self.random.one_in(2) => {
