@@ -21,6 +21,9 @@ const CONTEXT_LINES: usize = 2;
 /// are shown as replaced.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// Stands for a carriage return at the end of a line.
+const CARRIAGE_RETURN: char = '␍';
+
 /// ANSI colour codes.
 #[derive(Clone, Copy)]
 pub enum Colour {
@@ -78,12 +81,19 @@ pub fn readable(value: &[u8]) -> String {
         let hex: String = value.iter().map(|byte| format!("{byte:02x}")).collect();
         return format!("{hex} ({size} bytes)");
     };
-    let is_plain = |c: char| is_printable(c) || matches!(c, '\n' | '\t');
-    // Text with this ending would pose as the encoding of another value.
-    if !text.chars().all(is_plain) || text.ends_with(" bytes)") {
+    if !is_plain_text(text) {
         return format!("{} ({size} bytes)", go::quoted(text));
     }
-    expand_json(text).unwrap_or_else(|| text.to_owned())
+    let text = expand_json(text).unwrap_or_else(|| text.to_owned());
+    text.replace('\r', &CARRIAGE_RETURN.to_string())
+}
+
+/// Whether `text` is printable, with lines that end in LF or CRLF. `$(cat FILE)` drops the last LF.
+fn is_plain_text(text: &str) -> bool {
+    let is_plain = |c: char| (is_printable(c) && c != CARRIAGE_RETURN) || c == '\t';
+    let mut lines = text.split('\n').map(|line| line.strip_suffix('\r').unwrap_or(line));
+    // Text with this ending would pose as the encoding of another value.
+    lines.all(|line| line.chars().all(is_plain)) && !text.ends_with(" bytes)")
 }
 
 /// Puts each item of compact JSON on its own line. Returns `None` for any other text, including JSON
@@ -117,7 +127,7 @@ fn expand_json(text: &str) -> Option<String> {
             }
             ',' => out += &new_line(depth),
             ':' => out.push(' '),
-            ' ' | '\t' | '\n' if depth > 0 => return None,
+            ' ' | '\t' | '\r' | '\n' if depth > 0 => return None,
             _ => {}
         }
     }
@@ -147,6 +157,14 @@ pub fn change(event: &Event) -> String {
 /// Formats a line diff with `-` and `+` markers and context.
 pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
     let mut texts = [old, new].map(|value| value.map(readable));
+    // One byte order mark or no-break space would otherwise put a whole file on one line.
+    let is_odd_file = |value: &[u8]| {
+        str::from_utf8(value).is_ok_and(|text| text.contains('\n') && !is_plain_text(text))
+    };
+    let values = || old.into_iter().chain(new);
+    if values().any(is_odd_file) && values().all(|value| str::from_utf8(value).is_ok()) {
+        texts = [old, new].map(|value| value.map(quoted_lines));
+    }
     // Compact JSON looks like the same JSON that was stored with indentation.
     if texts[0] == texts[1] && old != new {
         texts = [old, new].map(|value| value.map(go::quoted));
@@ -178,6 +196,10 @@ pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
         out.push('\n');
     }
     out
+}
+
+fn quoted_lines(value: &[u8]) -> String {
+    value.split_inclusive(|byte| *byte == b'\n').map(go::quoted).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]
@@ -232,6 +254,15 @@ mod tests {
         assert_eq!(compared(None, Some(b"{\"a\":1}")), "+ {\n+   \"a\": 1\n+ }\n");
         assert_eq!(compared(Some(b"a"), None), "- a\n");
         assert_eq!(compared(Some(b"[1]"), Some(b"[\n  1\n]")), "- \"[1]\"\n+ \"[\\n  1\\n]\"\n");
+    }
+
+    #[test]
+    fn a_file_is_compared_by_lines_however_it_was_saved() {
+        let diff = |old: &str, new: &str| compared(Some(old.as_bytes()), Some(new.as_bytes()));
+        assert_eq!(diff("a\r\nb\r", "a\r\nc\r"), "  a␍\n- b␍\n+ c␍\n");
+        assert_eq!(diff("a\nb", "a\r\nb"), "- a\n+ a␍\n  b\n");
+        assert_eq!(diff("\u{feff}a\nb", "\u{feff}a\nc"), "  \"\\ufeffa\\n\"\n- \"b\"\n+ \"c\"\n");
+        assert_eq!(readable("a␍".as_bytes()), "\"a␍\" (4 bytes)");
     }
 
     #[test]
