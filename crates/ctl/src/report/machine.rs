@@ -79,7 +79,11 @@ pub fn logs(
         }
     }
     for path in more {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let mut name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        // Extracting the archive would keep only the last file of a name.
+        while logs.iter().any(|(other, _)| *other == name) {
+            name = format!("{}-{name}", logs.len());
+        }
         logs.push((name, read_tail(path).map_err(Failure::file(path))?));
     }
     Ok(logs.into_iter().map(|(name, log)| (name, redact::log(&log))).collect())
@@ -104,23 +108,42 @@ fn log_of(process: &Path, pid: &str, words: &[&str]) -> Option<String> {
 fn read_tail(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
+    let mut mark = Vec::new();
+    (&mut file).take(2).read_to_end(&mut mark)?;
     file.seek(SeekFrom::Start(len.saturating_sub(LOG_BYTES)))?;
     let mut end = Vec::new();
     file.take(LOG_BYTES).read_to_end(&mut end)?;
-    if len > LOG_BYTES {
-        // A partial line may have lost the marker by which its keys are redacted.
-        let partial_len = match end.iter().position(|byte| *byte == b'\n') {
-            Some(newline) => newline + 1,
-            None => end.len(),
-        };
-        end.drain(..partial_len);
+    // Windows PowerShell's `>` writes UTF-16, in which redaction would find none of its markers.
+    let text = match mark[..] {
+        [0xff, 0xfe] | [1..=255, 0] => String::from_utf16le_lossy(&end),
+        [0xfe, 0xff] | [0, 1..=255] => String::from_utf16be_lossy(&end),
+        _ => String::from_utf8_lossy(&end).into_owned(),
+    };
+    if len <= LOG_BYTES {
+        return Ok(text);
     }
-    Ok(String::from_utf8_lossy(&end).into_owned())
+    // A partial line may have lost the marker by which its keys are redacted.
+    Ok(text.split_once('\n').unwrap_or_default().1.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_given_log_is_kept_and_redacted_in_any_encoding() {
+        let line = "\u{feff}{\"user\":\"ann\"}\r\n";
+        let utf16: Vec<u8> = line.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let directories = [line.as_bytes(), &utf16].map(|content| {
+            let directory = tempfile::tempdir().expect("a directory");
+            fs::write(directory.path().join("log"), content).expect("written");
+            directory
+        });
+        let paths = directories.each_ref().map(|it| it.path().join("log"));
+        let found = logs(&[], &paths).expect("readable");
+        let redacted = "\u{feff}{\"user\":\"…\"}\n".to_owned();
+        assert_eq!(found, [("log".to_owned(), redacted.clone()), ("1-log".to_owned(), redacted)]);
+    }
 
     #[test]
     fn the_tail_of_a_log_starts_with_a_whole_line() {
