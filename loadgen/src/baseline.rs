@@ -39,7 +39,8 @@ struct Row {
 impl Baseline {
     /// Reads a file written by --json.
     pub fn read(path: &Path) -> io::Result<Baseline> {
-        let result: Value = serde_json::from_slice(&std::fs::read(path)?)?;
+        let text = cored_config::encoding::decode(&std::fs::read(path)?);
+        let result: Value = serde_json::from_str(&text.map_err(io::Error::other)?)?;
         if !result["kinds"].is_object() {
             return Err(io::Error::other("not a result written by --json"));
         }

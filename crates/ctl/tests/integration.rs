@@ -5,6 +5,8 @@
 
 use std::process::Command;
 
+use age::secrecy::ExposeSecret as _;
+
 #[test]
 fn a_mistaken_url_or_key_is_rejected_and_creates_nothing() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -29,6 +31,26 @@ fn a_mistaken_url_or_key_is_rejected_and_creates_nothing() {
         assert!(output.status.code() == Some(128) && error.contains(text), "{arguments}: {error}");
     }
     assert_eq!(directory.path().read_dir().expect("a directory").count(), 0);
+}
+
+#[test]
+fn a_key_file_is_read_however_it_was_saved() {
+    #[expect(deprecated, reason = "`age-keygen` makes such keys by default")]
+    let key = age::x25519::Identity::generate().to_string();
+    let text = format!("\u{feff}# created\r\n  {} ", key.expose_secret());
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for content in [text.as_bytes(), &utf16] {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, content).expect("written");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+        command.env_clear().env("AWS_ENDPOINT_URL", "http://127.0.0.1:1");
+        command.env("AWS_ACCESS_KEY_ID", "a").env("AWS_SECRET_ACCESS_KEY", "b");
+        // The URL is checked after the key, and before any request.
+        command.args(["snapshot", "status", "s3://bucket", "--key-file"]).arg(file.path());
+        let output = command.output().expect("it runs");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains("has no name"), "{error}");
+    }
 }
 
 #[test]

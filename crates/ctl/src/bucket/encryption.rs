@@ -33,7 +33,9 @@ impl Key {
     }
 
     fn parse(text: &[u8]) -> Result<Key, Box<dyn std::error::Error>> {
-        let file = IdentityFile::from_buffer(text)?;
+        let text = cored_config::encoding::decode(text)?;
+        let text = text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
+        let file = IdentityFile::from_buffer(text.as_bytes())?;
         let key = Key { recipients: file.to_recipients()?, identities: file.into_identities()? };
         key.encryptor()?;
         Ok(key)
