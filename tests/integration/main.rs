@@ -34,6 +34,7 @@ mod forced_cluster;
 mod full_disk;
 mod identity;
 mod impostor;
+mod input;
 mod io;
 mod kill_nine;
 mod large_responses;

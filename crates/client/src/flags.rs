@@ -125,7 +125,11 @@ impl ConnectionFlags {
             return Err(FlagError::control_character(name).into());
         }
         let password = self.password.clone().or_else(|| variable("password"));
-        let token = self.auth_jwt_token.clone().or_else(|| variable("auth-jwt-token"));
+        let mut token = self.auth_jwt_token.clone();
+        // Both flags name the caller, so either one takes precedence over the variables.
+        if token.is_none() && self.user.as_deref().is_none_or(str::is_empty) {
+            token = variable("auth-jwt-token");
+        }
         Ok(Settings {
             tls: secure.files(&endpoints)?,
             tls_by_default: secure.is_requested(),
@@ -242,7 +246,9 @@ pub fn credentials<E>(
 /// Reads a flag's environment variable. Empty means unset.
 pub fn variable(flag: &str) -> Option<String> {
     let name = format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"));
-    std::env::var(name).ok().filter(|value| !value.is_empty())
+    // The first name in an environment file may start with the file's byte order mark.
+    let value = std::env::var_os(&name).or_else(|| std::env::var_os(format!("\u{feff}{name}")))?;
+    Some(value.to_string_lossy().into_owned()).filter(|value| !value.is_empty())
 }
 
 /// Returns the flag's value, falling back to its environment variable.

@@ -1,7 +1,7 @@
 //! Decodes text files as editors and shells save them. Notepad can start UTF-8 with a byte order mark,
 //! and Windows PowerShell's `>` writes UTF-16. It knows nothing about what the text means.
 
-pub(super) const BYTE_ORDER_MARK: char = '\u{feff}';
+pub const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Why a file is not text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,6 +22,18 @@ pub enum Error {
 /// Decodes UTF-8 or UTF-16. Drops what is not a part of the text: byte order marks, of which a file that
 /// was joined from several has one for each, and the Ctrl-Z or NUL with which some programs end a file.
 pub fn decode(bytes: &[u8]) -> Result<String, Error> {
+    Ok(decode_with_marks(bytes)?.replace(BYTE_ORDER_MARK, ""))
+}
+
+/// Like [`decode`], but returns the lines without their endings. They may contain a user's data, so only
+/// the byte order marks that start a line are dropped.
+pub fn lines(bytes: &[u8]) -> Result<Vec<String>, Error> {
+    let text = decode_with_marks(bytes)?;
+    let lines = text.lines().map(|line| line.trim_start_matches(BYTE_ORDER_MARK));
+    Ok(lines.map(|line| line.trim_end_matches('\r').to_owned()).collect())
+}
+
+fn decode_with_marks(bytes: &[u8]) -> Result<String, Error> {
     // Without a mark, the first character shows the encoding, because it is ASCII (YAML 1.2, section 5.2).
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => return Err(Error::Utf32),
@@ -33,10 +45,10 @@ pub fn decode(bytes: &[u8]) -> Result<String, Error> {
             Err(error) => return Err(Error::Utf8 { line: line_at(bytes, error.valid_up_to()) }),
         },
     };
-    let text = text.trim_end_matches(['\x1a', '\0']).replace(BYTE_ORDER_MARK, "");
+    let text = text.trim_end_matches(['\x1a', '\0']);
     match text.find('\0') {
         Some(at) => Err(Error::Nul { line: line_at(text.as_bytes(), at) }),
-        None => Ok(text),
+        None => Ok(text.to_owned()),
     }
 }
 
@@ -71,6 +83,12 @@ mod tests {
                 assert_eq!(decode(bytes).as_deref(), Ok(text), "{bytes:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_line_loses_only_its_ending_and_a_leading_mark() {
+        let found = lines("\u{feff} a\u{feff} \r\n\r\r\n\u{feff}b\r".as_bytes()).expect("text");
+        assert_eq!(found, [" a\u{feff} ", "", "b"]);
     }
 
     #[test]

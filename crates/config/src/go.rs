@@ -1,9 +1,7 @@
-//! Go's text formats, as etcd and its tools read and write them: quoted strings, durations, numbers
-//! and word splitting. Parse errors use Go's texts.
+//! Go's text formats, as etcd and its tools read and write them: quoted strings, durations and
+//! numbers. Parse errors use Go's texts.
 
-use std::ffi::OsString;
 use std::num::{IntErrorKind, ParseIntError};
-use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
 use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory as _};
@@ -96,47 +94,6 @@ pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// Splits a line into words, honoring quotes. Double-quoted words are parsed by [`unquoted`];
-/// returns `None` if one is invalid.
-pub fn words(line: &str) -> Option<Vec<OsString>> {
-    let mut words = Vec::new();
-    let mut rest = line.trim_start();
-    while let Some(c) = rest.chars().next() {
-        let after = &rest[c.len_utf8()..];
-        rest = match c {
-            '"' if has_closing_quote(after) => {
-                let (word, rest) = unquoted(rest)?;
-                words.push(OsString::from_vec(word));
-                rest
-            }
-            '\'' if after.contains('\'') => {
-                let (word, rest) = after.split_once('\'').expect("checked by the guard");
-                words.push(word.into());
-                rest
-            }
-            // Skip an unterminated quote.
-            '"' | '\'' => after,
-            _ => {
-                let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
-                words.push(rest[..end].into());
-                &rest[end..]
-            }
-        }
-        .trim_start();
-    }
-    Some(words)
-}
-
-/// Whether `text` contains an unescaped double quote.
-fn has_closing_quote(text: &str) -> bool {
-    let mut is_escaped = false;
-    text.chars().any(|c| {
-        let ends = c == '"' && !is_escaped;
-        is_escaped = c == '\\' && !is_escaped;
-        ends
-    })
-}
-
 /// Formats a duration, such as `1m2.5s` or `4.257389ms`.
 pub fn duration(duration: Duration) -> String {
     let nanos = duration.as_nanos();
@@ -163,16 +120,23 @@ pub fn system(error: &std::io::Error) -> String {
 
 /// Parses a TTL, as a number of seconds or as a duration. Returns seconds, rounded up.
 pub fn parse_ttl(text: &str) -> Result<i64, String> {
-    let as_duration = |_| parse_duration(text).map(|ttl| ttl.as_secs_f64().ceil() as i64);
-    match text.parse().or_else(as_duration) {
+    match parse_seconds(text) {
         Ok(ttl_s @ 1..) => Ok(ttl_s),
         _ => Err("expected a positive duration, such as 30s, 10m or 24h".to_owned()),
     }
 }
 
-/// Parses a duration, such as `300ms` or `1h30m`.
+/// Like [`parse_ttl`], for the places where etcd takes any integer, and with its error.
+pub fn parse_seconds(text: &str) -> Result<i64, String> {
+    match parse_duration(text) {
+        Ok(duration) => Ok(duration.as_secs_f64().ceil() as i64),
+        Err(_) => parse_int(text),
+    }
+}
+
+/// Parses a duration, such as `300ms` or `1h30m`. Unlike Go, it also takes days of 24 hours: `7d`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    const UNITS: [(&str, f64); 8] = [
+    const UNITS: [(&str, f64); 9] = [
         ("ns", 1e-9),
         ("us", 1e-6),
         ("µs", 1e-6),
@@ -181,6 +145,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         ("s", 1.0),
         ("m", 60.0),
         ("h", 3600.0),
+        ("d", 86_400.0),
     ];
     let invalid = || format!("time: invalid duration {}", quoted(text));
     if text == "0" {
@@ -271,12 +236,14 @@ mod tests {
     }
 
     #[test]
-    fn splits_lines_as_etcdctl_does() {
-        let line = r#" put "a \"b" 'c "d' e"f g'  "h"#;
-        let expected = ["put", "a \"b", "c \"d", "e\"f", "g'", "h"];
-        assert_eq!(words(line), Some(expected.map(OsString::from).to_vec()));
-        assert_eq!(words(r#"put "\y""#), None);
-        assert_eq!(words(""), Some(Vec::new()));
+    fn a_day_has_24_hours() {
+        for (text, hours) in [("7d", 168), ("1.5d", 36), ("1d12h", 36)] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_hours(hours)), "{text}");
+        }
+        assert_eq!(parse_ttl("1d"), Ok(86_400));
+        let seconds = ["1d", "1.5s", "0", "-1"].map(parse_seconds);
+        assert_eq!(seconds, [86_400, 2, 0, -1].map(Ok));
+        assert_eq!(parse_seconds("x"), parse_int("x"));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, Args, Command};
+use cored_config::encoding::BYTE_ORDER_MARK;
 
 use crate::client::flags::FlagError;
 use crate::failure::{Code, Failure};
@@ -57,7 +58,7 @@ pub fn reject_control_characters(command: &Command, matches: &ArgMatches) -> Res
         for value in values.into_iter().flatten() {
             let value = value.to_string_lossy();
             let name = path_or_name(argument, &value);
-            if name.contains(char::is_control) {
+            if name.contains(is_stray) {
                 return Err(FlagError::control_character(name).into());
             }
         }
@@ -71,6 +72,11 @@ pub fn reject_control_characters(command: &Command, matches: &ArgMatches) -> Res
     Ok(())
 }
 
+/// Whether `c` is invisible, and more likely comes from how a file was saved than from its author.
+pub fn is_stray(c: char) -> bool {
+    c.is_control() || c == BYTE_ORDER_MARK
+}
+
 /// The part of `value` that is neither a key, a value nor a secret, which may all have any bytes.
 fn path_or_name<'a>(argument: &Arg, value: &'a str) -> &'a str {
     let id = argument.get_id().as_str();
@@ -78,7 +84,8 @@ fn path_or_name<'a>(argument: &Arg, value: &'a str) -> &'a str {
     let is_bytes = argument.get_value_parser().type_id() == TypeId::of::<OsString>();
     let is_key = id.ends_with("prefix") || form.contains(" KEY");
     let is_secret = id.ends_with("password") || id == "auth_jwt_token";
-    if is_bytes || is_key || is_secret {
+    // A roster may have several lines, so its parser checks the names.
+    if is_bytes || is_key || is_secret || id == "roster" {
         ""
     } else if form.ends_with("[:PASSWORD]") {
         value.split_once(':').map_or(value, |(name, _)| name)
@@ -103,6 +110,9 @@ pub fn failure(error: &clap::Error) -> Failure {
     let subcommand = text(ContextKind::InvalidSubcommand);
     let shown = match error.kind() {
         ErrorKind::UnknownArgument if flag.starts_with("--") => format!("unknown flag: {flag}"),
+        ErrorKind::UnknownArgument if !flag.starts_with('-') => {
+            format!("unexpected argument {}", go::quoted(&argument))
+        }
         ErrorKind::UnknownArgument => {
             let letter = argument.trim_start_matches('-').chars().next().unwrap_or('-');
             format!("unknown shorthand flag: '{letter}' in {argument}")

@@ -17,8 +17,8 @@ use cored_store::types::prefix_end;
 use crate::client::{Client, RANGE_STREAM, Response as _};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
-use crate::go;
 use crate::print::{Format, Outcome, Printer};
+use crate::{go, stdin};
 
 /// An unbounded range limit: the first key as `key`, or no upper bound as `range_end`.
 pub const OPEN: &[u8] = b"\0";
@@ -110,6 +110,16 @@ impl Get {
             context.out.only_values()?;
         }
         context.out.range(&response)
+    }
+
+    /// The flag, if any, that a transaction with this output format cannot honor.
+    pub fn flag_unusable_in_txn(&self, format: Format) -> Option<&'static str> {
+        match self {
+            Get { stream: true, .. } => Some("--stream"),
+            Get { print_value_only: true, .. } => Some("--print-value-only"),
+            Get { count_only: true, .. } if format == Format::Simple => Some("--count-only"),
+            _ => None,
+        }
     }
 
     pub fn request(&self) -> Result<RangeRequest, Failure> {
@@ -213,10 +223,18 @@ impl Put {
         put(&context.out, &response)
     }
 
+    pub fn reads_stdin(&self) -> bool {
+        self.words.len() == 1 && !self.ignore_value
+    }
+
     pub fn request(&self) -> Result<PutRequest, Failure> {
         const MISSING_ARGUMENTS: &str =
             "put command needs 1 argument and input from stdin or 2 arguments";
         let key = self.words.first().ok_or_else(|| Failure::bad_args(MISSING_ARGUMENTS))?;
+        if self.words.len() > 2 {
+            let text = "put command takes at most 2 arguments; quote a value that has spaces";
+            return Err(Failure::bad_args(text));
+        }
         let value = match self.words.get(1) {
             Some(_) if self.ignore_value => {
                 let text = "put command needs only 1 argument when 'ignore-value' is set";
@@ -225,6 +243,7 @@ impl Put {
             Some(value) => bytes(value),
             None if self.ignore_value => Bytes::new(),
             None => {
+                stdin::reserve();
                 let mut value = Vec::new();
                 let read = std::io::stdin().lock().read_to_end(&mut value);
                 if read.is_err() || value.is_empty() {
@@ -276,7 +295,7 @@ impl Del {
 
     /// Builds the request. Warns and waits two seconds if a range is given without `--range`.
     pub fn request(&self) -> Result<DeleteRangeRequest, Failure> {
-        let words = if self.words.len() > 2 { &[] } else { &self.words[..] };
+        let words = &self.words[..];
         let (key, range_end) = span("del", words, self.prefix, self.from_key)?;
         if let (false, [first, end]) = (self.range, words) {
             eprintln!(
@@ -349,7 +368,7 @@ fn span(
     is_prefix: bool,
     is_from_key: bool,
 ) -> Result<(Bytes, Bytes), Failure> {
-    let [key, ends @ ..] = words else {
+    let ([key] | [key, _]) = words else {
         let text = "command needs one argument as key and an optional argument as range_end";
         return Err(Failure::bad_args(format!("{command} {text}")));
     };
@@ -357,13 +376,13 @@ fn span(
         let text = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
         return Err(Failure::bad_args(text));
     }
-    if !ends.is_empty() && (is_prefix || is_from_key) {
+    if words.len() > 1 && (is_prefix || is_from_key) {
         let text =
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
         return Err(Failure::bad_args(text));
     }
     let key = bytes(key);
-    Ok(match ends.first() {
+    Ok(match words.get(1) {
         Some(end) => (key, bytes(end)),
         None if is_prefix => prefix(key),
         None if is_from_key && key.is_empty() => (OPEN.into(), OPEN.into()),

@@ -27,7 +27,7 @@ use crate::renewal::Renewal;
 pub enum Lease {
     /// Creates a lease.
     Grant {
-        /// Time to live, in seconds.
+        /// Time to live: seconds, or a duration such as 10m or 7d.
         #[arg(value_name = "TTL")]
         words: Vec<String>,
     },
@@ -68,7 +68,7 @@ impl Lease {
         match self {
             Lease::Grant { words } => {
                 let [ttl] = exactly(&words, "lease grant command needs TTL argument")?;
-                let ttl = go::parse_signed(ttl, 10);
+                let ttl = go::parse_seconds(ttl);
                 let ttl = ttl.map_err(|why| Failure::bad_args(format!("bad TTL ({why})")))?;
                 let granted = context.client()?.call(&LeaseGrantRequest { ttl, id: 0 }).await;
                 let granted = granted

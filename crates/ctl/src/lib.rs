@@ -5,7 +5,8 @@
 //! their peer port. **It must not know** about the server's API layer or drive loop.
 //!
 //! ```text
-//! args, flags        the command line
+//! args, flags        the command line; unused rejects the flags that a command would ignore
+//! stdin, words       the lines of standard input, and the commands in them
 //! print, readable    output in etcdctl's formats, and human-readable output
 //! kv, txn, watch     key commands; paging and history read large ranges and old versions
 //! revert             undoes changes from the history
@@ -55,8 +56,11 @@ mod proxy;
 mod readable;
 mod reconnect;
 mod renewal;
+mod stdin;
 mod survey;
 mod terminal;
+mod unused;
+mod words;
 
 mod archive;
 mod bucket;
@@ -97,7 +101,7 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{ArgMatches, Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 use cored_client as client;
 use cored_config::{ETCD_VERSION, go};
@@ -235,8 +239,13 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(name: Name) -> Outcome {
-    let Some(CommandLine { flags, command }) = parse(name)? else { return Ok(()) };
+    let Some((CommandLine { flags, command }, matches)) = parse(name)? else { return Ok(()) };
     let mut context = Context::new(flags, name != Name::Coredctl)?;
+    unused::check(&matches, &context.out)?;
+    // etcdutl reads no variables.
+    if name != Name::Etcdutl {
+        unused::warn_of_variables();
+    }
     // These are usually started together with their servers.
     context.waits_for_start |=
         matches!(command, Command::Archive(_) | Command::Cluster(_) | Command::MakeMirror(_));
@@ -266,8 +275,9 @@ async fn run(name: Name) -> Outcome {
 }
 
 /// Parses the command line. Returns `None` after printing help or the version.
-fn parse(name: Name) -> Result<Option<CommandLine>, Failure> {
-    let mut command = CommandLine::command().name(name.text()).bin_name(name.text());
+fn parse(name: Name) -> Result<Option<(CommandLine, ArgMatches)>, Failure> {
+    let command = CommandLine::command().name(name.text()).bin_name(name.text());
+    let mut command = unused::with_repetitions(command);
     // Accept `--flag=false` only if an argument has a `=`, because it clutters the help output.
     if std::env::args_os().any(|word| word.as_encoded_bytes().contains(&b'=')) {
         command = flags::with_values(command);
@@ -276,7 +286,7 @@ fn parse(name: Name) -> Result<Option<CommandLine>, Failure> {
     if let Ok(matches) = &parsed {
         args::reject_control_characters(&command, matches)?;
     }
-    match parsed.and_then(|matches| CommandLine::from_arg_matches(&matches)) {
+    match parsed.and_then(|matches| Ok((CommandLine::from_arg_matches(&matches)?, matches))) {
         Ok(line) => Ok(Some(line)),
         Err(error) => match error.kind() {
             ErrorKind::DisplayHelp

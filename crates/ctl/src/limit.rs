@@ -42,22 +42,22 @@ pub struct Set {
     #[command(flatten)]
     subject: Subject,
     /// A user's calls and stream messages per second on each member, such as 1000/s.
-    #[arg(long, value_name = "N/s", value_parser = rate, conflicts_with = "prefix")]
+    #[arg(long, value_name = "N/s", value_parser = count_rate, conflicts_with = "prefix")]
     requests: Option<i64>,
     /// The keys and values that a user puts per second on each member, such as 10MB/s.
     #[arg(long, value_name = "SIZE/s", value_parser = rate, conflicts_with = "prefix")]
     write_bytes: Option<i64>,
     /// A user's watchers on each member.
-    #[arg(long, value_name = "N", value_parser = amount, conflicts_with = "prefix")]
+    #[arg(long, value_name = "N", value_parser = count, conflicts_with = "prefix")]
     watchers: Option<i64>,
     /// A user's leases.
-    #[arg(long, value_name = "N", value_parser = amount, conflicts_with = "prefix")]
+    #[arg(long, value_name = "N", value_parser = count, conflicts_with = "prefix")]
     leases: Option<i64>,
     /// The current keys and values under a prefix, such as 1GB or 512MiB.
     #[arg(long, value_name = "SIZE", value_parser = amount, conflicts_with_all = ["of_user", "default_user"])]
     bytes: Option<i64>,
     /// The keys under a prefix.
-    #[arg(long, value_name = "N", value_parser = amount, conflicts_with_all = ["of_user", "default_user"])]
+    #[arg(long, value_name = "N", value_parser = count, conflicts_with_all = ["of_user", "default_user"])]
     keys: Option<i64>,
 }
 
@@ -133,6 +133,18 @@ fn rate(text: &str) -> Result<i64, String> {
     amount(text.strip_suffix("/s").unwrap_or(text))
 }
 
+fn count_rate(text: &str) -> Result<i64, String> {
+    count(text.strip_suffix("/s").unwrap_or(text))
+}
+
+/// Like [`amount`], for things other than bytes.
+fn count(text: &str) -> Result<i64, String> {
+    if text.ends_with(['b', 'B']) {
+        return Err("expected a count such as 1000 or 10k, not a size".to_owned());
+    }
+    amount(text)
+}
+
 /// Parses a number with an optional unit of bytes. `none` is -1.
 fn amount(text: &str) -> Result<i64, String> {
     if text == "none" {
@@ -147,7 +159,9 @@ fn amount(text: &str) -> Result<i64, String> {
     };
     let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == unit);
     match (number.trim().parse::<f64>(), power) {
-        (Ok(number @ 0.0..), Some(power)) => Ok((number * base.powi(power as i32)) as i64),
+        // 0.5 would become 0, which rejects everything.
+        (Ok(number), Some(0)) if number.fract() != 0.0 => Err("expected a whole number".to_owned()),
+        (Ok(number @ 0.0..), Some(power)) => Ok((number * base.powi(power as i32)).round() as i64),
         _ => Err("expected a number such as 1000, 10MB or 1.5GiB, or none".to_owned()),
     }
 }
@@ -160,6 +174,8 @@ mod tests {
     fn amounts_have_decimal_and_binary_units() {
         let parsed = ["0", "10MB/s", "1.5KiB", "2k/s", "none"].map(rate);
         assert_eq!(parsed, [0, 10_000_000, 1536, 2000, -1].map(Ok));
-        assert!(["", "-1", "1/min", "1XB", "MB"].map(rate).iter().all(Result::is_err));
+        assert!(["", "-1", "1/min", "1XB", "MB", "0.5/s"].map(rate).iter().all(Result::is_err));
+        assert_eq!(count_rate("1.001k/s"), Ok(1001));
+        assert!(count("10MB").is_err());
     }
 }

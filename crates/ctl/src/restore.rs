@@ -50,7 +50,8 @@ pub struct Options {
     #[arg(long)]
     pub without_auth: bool,
     /// Which users and roles to restore if the archive does not know those of the point.
-    #[arg(long, value_name = "WHICH", requires = "archive", conflicts_with = "file")]
+    #[arg(long, value_name = "WHICH", requires = "archive")]
+    #[arg(conflicts_with_all = ["file", "without_auth"])]
     pub take_users: Option<TakeUsers>,
 }
 

@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cored_config::encoding::BYTE_ORDER_MARK;
 use cored_config::{Config, Url};
 use cored_proto::coredpb::roster_entry::State;
 use cored_proto::coredpb::{RosterApplyRequest, RosterEntry, RosterListRequest};
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 
+use crate::args::is_stray;
 use crate::client::{Client, Error};
 use crate::failure::Failure;
 use crate::flags::Context;
@@ -19,9 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const FAILURES_MAX: usize = 10;
 
 pub async fn apply(context: &Context, roster: &str, waits: bool) -> Outcome {
-    let parsed = Config::parse_cluster(roster).map_err(|_| {
-        Failure::bad_args("the roster must be like a=http://10.0.0.1:2380,b=http://10.0.0.2:2380")
-    })?;
+    let parsed = parse(roster)?;
     let entry = |(name, urls): (String, Vec<Url>)| {
         let peer_urls = urls.iter().map(Url::to_string).collect();
         RosterEntry { name, peer_urls, ..RosterEntry::default() }
@@ -39,6 +39,27 @@ pub async fn apply(context: &Context, roster: &str, waits: bool) -> Outcome {
         Format::Simple => context.out.line(format_args!("The roster is {names}.")),
         _ => context.out.message(&response),
     }
+}
+
+/// Parses entries such as `a=URL`. Commas or line breaks separate them, so that `"$(cat FILE)"` works.
+fn parse(roster: &str) -> Result<Vec<(String, Vec<Url>)>, Failure> {
+    let invalid = |entry: &str| {
+        Failure::bad_args(format!(
+            "the roster must be like a=http://10.0.0.1:2380,b=http://10.0.0.2:2380, but it has {entry:?}"
+        ))
+    };
+    let roster = roster.replace(BYTE_ORDER_MARK, "");
+    let mut members = Vec::new();
+    for entry in roster.split([',', '\n']).map(str::trim).filter(|entry| !entry.is_empty()) {
+        let (name, url) = entry.split_once('=').ok_or_else(|| invalid(entry))?;
+        let member = format!("{}={}", name.trim(), url.trim());
+        let is_complete = !name.is_empty() && !url.is_empty();
+        if !is_complete || member.contains(is_stray) || Config::parse_cluster(&member).is_err() {
+            return Err(invalid(entry));
+        }
+        members.push(member);
+    }
+    Config::parse_cluster(&members.join(",")).map_err(|_| invalid(&roster))
 }
 
 /// Prints each change to standard error, until the membership is `wanted`.
@@ -104,4 +125,20 @@ fn describe(entry: &RosterEntry) -> Option<String> {
         State::Voter | State::Learner => return None,
     };
     Some(format!("{} {what}", entry.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn layout_is_no_part_of_a_name() {
+        let clean = Config::parse_cluster("a=http://a:1,b=http://b:1").expect("valid");
+        for roster in ["a=http://a:1, b = http://b:1", "\u{feff}a=http://a:1\r\n  b=http://b:1\r"] {
+            assert_eq!(parse(roster).expect(roster), clean);
+        }
+        for roster in ["a=http://a:1,http://a:2", "a=", "=http://a:1", "a\rb=http://a:1"] {
+            assert!(parse(roster).is_err(), "{roster}");
+        }
+    }
 }

@@ -7,8 +7,7 @@ use cored_config::{Config, EarlyExit, Url};
 use cored_follow::all;
 use cored_proto::backup::WITHOUT_QUORUM;
 use cored_proto::etcdserverpb::{MemberListRequest, SnapshotRequest, StatusRequest};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use jiff::Timestamp;
 
 use crate::archive::{self, Choice, RestoreTarget};
 use crate::bucket::BucketFlags;
@@ -101,6 +100,9 @@ impl Snapshot {
                 }
             }
             Snapshot::Verify { path, wal_dir, bucket } => {
+                if wal_dir.is_some() && !path.is_dir() {
+                    return Err(Failure::bad_args("--wal-dir needs a data directory"));
+                }
                 let summary = match bucket.bucket(&path)? {
                     Some(_) => verify::backup(&bucket.open_backup(&path).await?)?,
                     None => verify::verify(&path, wal_dir.as_deref())?,
@@ -414,9 +416,10 @@ impl Source {
 }
 
 fn time_ms(text: &str) -> Result<i64, String> {
-    let time = OffsetDateTime::parse(text, &Rfc3339)
-        .map_err(|_| "expected a time such as 2026-12-24T02:15:00Z")?;
-    Ok((time.unix_timestamp_nanos() / 1_000_000) as i64)
+    let time: Timestamp = text.parse().map_err(|_| {
+        "expected a date, a time and a zone, such as 2026-12-24T02:15Z or 2026-12-24T03:15:00+01:00"
+    })?;
+    Ok(time.as_millisecond())
 }
 
 #[cfg(test)]
@@ -424,11 +427,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rfc_3339_times_are_parsed() {
+    fn iso_8601_times_are_parsed() {
         let times = [
             ("1970-01-01T00:00:00Z", Some(0)),
             ("2000-02-29T00:00:00.25Z", Some(951_782_400_250)),
             ("2026-12-23T22:15:00-04:00", Some(1_798_078_500_000)),
+            ("2026-12-24T03:15:00+0100", Some(1_798_078_500_000)),
+            ("2026-12-24T03:15+01", Some(1_798_078_500_000)),
+            ("2026-12-24T02:15Z", Some(1_798_078_500_000)),
+            ("2026-12-24 02:15:00z", Some(1_798_078_500_000)),
+            ("2026-12-24T02:15:00,250000000+00:00", Some(1_798_078_500_250)),
+            ("20261224T021500Z", Some(1_798_078_500_000)),
+            ("2026-02-30T02:15Z", None),
             ("2026-12-24", None),
             ("2026-12-24T02:15:00", None),
             ("2026-12-24T02:15:00é", None),

@@ -1,7 +1,5 @@
 //! `txn`: reads comparisons and requests from standard input, and sends them as one transaction.
 
-use std::io::BufRead as _;
-
 use clap::{Args, Parser, Subcommand};
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request;
@@ -13,7 +11,7 @@ use crate::client::Response as _;
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::{Format, Outcome, Printer, value};
-use crate::{go, kv};
+use crate::{go, kv, stdin, words};
 
 /// Executes requests as one transaction.
 ///
@@ -28,7 +26,8 @@ use crate::{go, kv};
 ///   get key2
 ///
 /// A comparison tests value, mod, create, version or lease with =, !=, < or >. Requests are get,
-/// put and del, with their usual flags.
+/// put and del, with their usual flags. Each has a line of its own. Quote a whole word that has
+/// spaces: put key '{"city":"New York"}'. The empty lines after the last request may be omitted.
 #[derive(Args, Debug)]
 #[command(verbatim_doc_comment)]
 pub struct Txn {
@@ -44,17 +43,9 @@ impl Txn {
         if !self.words.is_empty() {
             return Err(Failure::bad_args("txn command does not accept argument"));
         }
-        let prompt = |what: &str| {
-            if self.interactive { context.out.line_now(format_args!("{what}:")) } else { Ok(()) }
-        };
+        stdin::reserve();
         let client = context.client()?;
-        prompt("compares")?;
-        let compare = list(comparison)?;
-        prompt("success requests (get, put, del)")?;
-        let success = list(request)?;
-        prompt("failure requests (get, put, del)")?;
-        let failure = list(request)?;
-        let request = TxnRequest { compare, success, failure };
+        let request = self.read(&context.out)?;
         let response = client.call_without_deadline(&request).await?;
         match context.out.format() {
             Format::Json => context.out.json(&wrapped(value(&response))),
@@ -62,23 +53,49 @@ impl Txn {
             _ => context.out.message(&response),
         }
     }
-}
 
-/// Parses lines until an empty one.
-fn list<T>(parse: impl Fn(&str) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
-    let mut list = Vec::new();
-    loop {
-        let mut line = String::new();
-        let read = std::io::stdin().lock().read_line(&mut line);
-        read.map_err(|error| invalid(error.to_string()))?;
-        if !line.ends_with('\n') {
+    fn read(&self, out: &Printer) -> Result<TxnRequest, Failure> {
+        let prompt = |what: &str| {
+            if self.interactive { out.line_now(format_args!("{what}:")) } else { Ok(()) }
+        };
+        let request = |line: &str| request(line, out.format());
+        let mut txn = TxnRequest::default();
+        prompt("compares")?;
+        if !list(&mut txn.compare, comparison)? {
             return Err(invalid("EOF"));
         }
-        match line.trim() {
-            "" => return Ok(list),
-            line => list.push(parse(line)?),
+        prompt("success requests (get, put, del)")?;
+        let has_failure_list = list(&mut txn.success, request)?;
+        // Editors drop the empty lines at the end of a file. On a terminal, Ctrl-D cancels.
+        if !has_failure_list && (txn.success.is_empty() || stdin::is_terminal()) {
+            return Err(invalid("EOF"));
+        }
+        prompt("failure requests (get, put, del)")?;
+        if !list(&mut txn.failure, request)? && stdin::is_terminal() {
+            return Err(invalid("EOF"));
+        }
+        if stdin::has_more_text(self.interactive)? {
+            return Err(invalid(
+                "there is more input after the third list. Each empty line ends a list: the \
+                 comparisons, the requests on success, and those on failure",
+            ));
+        }
+        Ok(txn)
+    }
+}
+
+/// Parses lines into `items` until an empty one. Returns `false` if the input ends first.
+fn list<T>(
+    items: &mut Vec<T>,
+    parse: impl Fn(&str) -> Result<T, Failure>,
+) -> Result<bool, Failure> {
+    while let Some(line) = stdin::line()? {
+        match line.trim_ascii() {
+            "" => return Ok(true),
+            line => items.push(parse(line)?),
         }
     }
+    Ok(false)
 }
 
 fn invalid(text: impl Into<String>) -> Failure {
@@ -100,12 +117,20 @@ enum Operation {
 }
 
 /// Parses a request in command-line syntax.
-fn request(line: &str) -> Result<RequestOp, Failure> {
-    let words = go::words(line).filter(|words| words.len() >= 2);
-    let words = words.ok_or_else(|| invalid(format!("invalid txn compare request: {line}")))?;
-    let parsed = Line::try_parse_from(words);
-    let request = match parsed.map_err(|_| invalid(format!("invalid txn request: {line}")))?.request
-    {
+fn request(line: &str, format: Format) -> Result<RequestOp, Failure> {
+    let rejected = |why: String| invalid(format!("invalid txn request: {line}{why}"));
+    let words = words::split(line).map_err(|why| rejected(format!(" ({why})")))?;
+    if words.len() < 2 {
+        return Err(invalid(format!("invalid txn compare request: {line}")));
+    }
+    let parsed: Line = words::parse(words).map_err(|_| rejected(String::new()))?;
+    let request = match parsed.request {
+        Operation::Get(get) if let Some(flag) = get.flag_unusable_in_txn(format) => {
+            return Err(rejected(format!(" ({flag} would have no effect)")));
+        }
+        Operation::Put(put) if put.reads_stdin() => {
+            return Err(rejected(" (the value is missing)".into()));
+        }
         Operation::Get(get) => Request::RequestRange(get.request()?),
         Operation::Put(put) => Request::RequestPut(put.request()?),
         Operation::Del(del) => Request::RequestDeleteRange(del.request()?),
@@ -126,14 +151,20 @@ fn comparison(line: &str) -> Result<Compare, Failure> {
         let rest = rest.strip_prefix(')')?.trim_start();
         let (text, rest) = rest.split_at(rest.find(char::is_whitespace)?);
         sign = text;
-        let (text, _) = go::unquoted(rest)?;
+        let (text, rest) = go::unquoted(rest)?;
         operand = text;
-        Some(())
+        Some(rest.trim())
     };
-    if parts().is_none() {
+    let Some(extra) = parts() else {
         let key = go::quoted(&key);
         let operand = go::quoted(&operand);
         return Err(malformed(format!("; got {target}({key}) {sign} {operand}")));
+    };
+    if !extra.is_empty() {
+        let extra = go::quoted(extra);
+        return Err(malformed(format!(
+            " (unexpected {extra}; each comparison needs its own line)"
+        )));
     }
     let result = match sign {
         "=" => CompareResult::Equal,
@@ -225,14 +256,14 @@ mod tests {
     #[test]
     fn reads_requests_with_flags() {
         let Some(Request::RequestRange(range)) =
-            request("get 'a b' --prefix --limit=3").expect("valid").request
+            request("get 'a b' --prefix=true --limit=3", Format::Simple).expect("valid").request
         else {
             panic!("expected a range request");
         };
         assert_eq!((&range.key[..], &range.range_end[..]), (&b"a b"[..], &b"a c"[..]));
         assert_eq!(range.limit, 3);
         for line in ["foo a", "get a --nonsense", "txn a"] {
-            let failure = request(line).expect_err("invalid");
+            let failure = request(line, Format::Simple).expect_err("invalid");
             assert_eq!(failure.to_string(), format!("invalid txn request: {line}"));
         }
     }

@@ -1,7 +1,5 @@
 //! The `auth`, `user` and `role` commands.
 
-use std::io::Read as _;
-
 use bytes::Bytes;
 use clap::{ArgAction, Args, Subcommand};
 use cored_proto::authpb::permission::Type;
@@ -9,13 +7,13 @@ use cored_proto::authpb::{Permission, UserAddOptions};
 use cored_proto::etcdserverpb::*;
 use cored_store::types::prefix_end;
 
-use crate::args::NoArguments;
+use crate::args::{NoArguments, is_stray};
 use crate::client::{Call, Client, Error, Response as _};
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::kv::{OPEN, exactly};
 use crate::print::{Format, Outcome, Printer};
-use crate::{go, terminal};
+use crate::{go, stdin, terminal};
 
 /// Manages authentication.
 #[derive(Subcommand, Debug)]
@@ -99,7 +97,7 @@ pub enum User {
         /// User name and optional password. Prompts for the password if it is omitted.
         #[arg(value_name = "NAME[:PASSWORD]")]
         words: Vec<String>,
-        /// Set to false to read the password from standard input without prompting.
+        /// Set to false to read the password, as the only line of standard input, without prompting.
         #[arg(long, action = ArgAction::Set, value_parser = go::parse_bool, num_args = 0..=1,
             require_equals = true, default_value = "true", default_missing_value = "true", value_name = "BOOL")]
         interactive: bool,
@@ -126,7 +124,7 @@ pub enum User {
     Passwd {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
-        /// Set to false to read the password from standard input without prompting.
+        /// Set to false to read the password, as the only line of standard input, without prompting.
         #[arg(long, action = ArgAction::Set, value_parser = go::parse_bool, num_args = 0..=1,
             require_equals = true, default_value = "true", default_missing_value = "true", value_name = "BOOL")]
         interactive: bool,
@@ -150,15 +148,7 @@ impl User {
         match self {
             User::Add { words, interactive, new_user_password, no_password } => {
                 let [word] = exactly(&words, &format!("user add command {MISSING_ARGUMENT}"))?;
-                let (name, password) = match word.split_once(':') {
-                    _ if no_password => (word.clone(), String::new()),
-                    _ if !new_user_password.is_empty() => (word.clone(), new_user_password),
-                    Some(("", _)) => {
-                        return Err(Failure::bad_args("empty user name is not allowed"));
-                    }
-                    Some((name, password)) => (name.to_owned(), password.to_owned()),
-                    None => (word.clone(), new_password(word, interactive)?),
-                };
+                let (name, password) = new_user(word, new_user_password, no_password, interactive)?;
                 let options = Some(UserAddOptions { no_password });
                 let text = format!("User {name} created");
                 let request =
@@ -221,17 +211,68 @@ impl User {
     }
 }
 
-/// Prompts twice for a new password, or reads it from standard input.
-fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
-    if !is_interactive {
-        let mut text = String::new();
-        std::io::stdin().lock().read_to_string(&mut text)?;
-        return Ok(text.split_whitespace().next().unwrap_or_default().to_owned());
+/// Returns a new user's name and password. With a flag for the password, the name may have a colon.
+fn new_user(
+    word: &str,
+    password: String,
+    has_no_password: bool,
+    is_interactive: bool,
+) -> Result<(String, String), Failure> {
+    match word.split_once(':') {
+        _ if has_no_password && !password.is_empty() => Err(Failure::bad_args(
+            "`--no-password` and `--new-user-password` cannot be set at the same time, choose one",
+        )),
+        _ if has_no_password => Ok((word.to_owned(), String::new())),
+        _ if !password.is_empty() => Ok((word.to_owned(), usable(password)?)),
+        Some(("", _)) => Err(Failure::bad_args("empty user name is not allowed")),
+        Some((name, password)) => Ok((name.to_owned(), usable(password.to_owned())?)),
+        None => Ok((word.to_owned(), new_password(word, is_interactive)?)),
     }
-    let password = terminal::prompt_secret(&format!("Password of {name}: "))?;
+}
+
+/// An unset variable must not create an open account, nor a file's line ending a password that nobody can type.
+fn usable(password: String) -> Result<String, Failure> {
     if password.is_empty() {
         return Err(Failure::bad_args("empty password"));
     }
+    if password.contains(|c| c != '\t' && is_stray(c)) {
+        return Err(Failure::bad_args(
+            "the password has a control character or a byte order mark. If it comes from a file with \
+             CRLF line endings, convert that file",
+        ));
+    }
+    Ok(password)
+}
+
+/// Reads the only line of standard input that has text.
+fn password_from_stdin() -> Result<String, Failure> {
+    let mut password = String::new();
+    while password.trim().is_empty() {
+        let Some(line) = stdin::line()? else { return usable(String::new()) };
+        password = line;
+    }
+    if stdin::has_more_text(false)? {
+        return Err(Failure::bad_args("standard input has several lines, but a password has one"));
+    }
+    // Such white space may be a part of the password, or come from the file's layout.
+    if password.trim() != password
+        || password.contains(|c: char| c.is_whitespace() && !c.is_ascii())
+    {
+        return Err(Failure::bad_args(
+            "the password in standard input has white space at one end, or a no-break space. \
+             Remove that, or type the password at the prompt",
+        ));
+    }
+    usable(password)
+}
+
+/// Prompts twice for a new password, or reads it from standard input.
+fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
+    if !is_interactive {
+        stdin::reserve();
+        return password_from_stdin();
+    }
+    let password = usable(terminal::prompt_secret(&format!("Password of {name}: "))?)?;
     let again =
         terminal::prompt_secret(&format!("Type password of {name} again for confirmation: "))?;
     if password != again {
@@ -315,8 +356,8 @@ impl Role {
                 }
             }
             Role::GrantPermission { words, keys } => {
-                let [name, kind, _, ..] = &words[..] else {
-                    return Err(Failure::bad_args(TOO_FEW_TO_GRANT));
+                let ([name, kind, _] | [name, kind, _, _]) = &words[..] else {
+                    return Err(Failure::bad_args(ARGUMENTS_TO_GRANT));
                 };
                 let kind = match kind.to_uppercase().as_str() {
                     "READ" => Type::Read,
@@ -330,8 +371,8 @@ impl Role {
                 change(&context, &request, &format!("Role {name} updated")).await
             }
             Role::RevokePermission { words, keys } => {
-                let [role, shown, ..] = &words[..] else {
-                    return Err(Failure::bad_args(TOO_FEW_TO_REVOKE));
+                let ([role, shown] | [role, shown, _]) = &words[..] else {
+                    return Err(Failure::bad_args(ARGUMENTS_TO_REVOKE));
                 };
                 let (key, range_end) = range(&words[1..], &keys)?;
                 let text = match &range_end[..] {
@@ -353,9 +394,9 @@ impl Role {
     }
 }
 
-const TOO_FEW_TO_GRANT: &str =
+const ARGUMENTS_TO_GRANT: &str =
     "role grant command requires role name, permission type, and key [endkey] as its argument";
-const TOO_FEW_TO_REVOKE: &str =
+const ARGUMENTS_TO_REVOKE: &str =
     "role revoke-permission command requires role name and key [endkey] as its argument";
 
 /// Returns a permission's `key` and `range_end`. `OPEN` as the end means no upper bound.
@@ -365,21 +406,17 @@ fn range(words: &[String], keys: &Keys) -> Result<(Bytes, Bytes), Failure> {
         return Err(Failure::bad_args("--from-key and --prefix flags are mutually exclusive"));
     }
     let end = match words.get(1) {
-        // Keys cannot be empty, so an empty one means the first key.
-        _ if key.is_empty() => {
-            let end = if keys.prefix || keys.from_key { OPEN } else { b"" };
-            return Ok((OPEN.into(), end.into()));
-        }
         Some(_) if keys.prefix || keys.from_key => {
             let flag = if keys.prefix { "--prefix" } else { "--from-key" };
             return Err(Failure::bad_args(format!("unexpected endkey argument with {flag} flag")));
         }
         Some(end) => end.clone().into(),
-        None if keys.prefix => prefix_end(&key).into(),
-        None if keys.from_key => OPEN.into(),
+        None if keys.prefix && !key.is_empty() => prefix_end(&key).into(),
+        None if keys.prefix || keys.from_key => OPEN.into(),
         None => Bytes::new(),
     };
-    Ok((key, end))
+    // Keys cannot be empty, so an empty one means the first key.
+    Ok((if key.is_empty() { OPEN.into() } else { key }, end))
 }
 
 fn show_role(out: &Printer, role: &str, response: &AuthRoleGetResponse) -> Outcome {

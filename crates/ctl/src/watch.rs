@@ -2,7 +2,6 @@
 //! resumes on another member after the last revision it received.
 
 use std::ffi::OsString;
-use std::io::BufRead as _;
 use std::process::Command;
 use std::rc::Rc;
 
@@ -21,7 +20,7 @@ use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::{Format, Outcome, Printer, value};
 use crate::reconnect::{Reconnect, Resumable};
-use crate::{go, kv, process, readable};
+use crate::{go, kv, process, readable, stdin, words};
 
 const UNAUTHENTICATED: u32 = 16;
 
@@ -93,14 +92,14 @@ impl Watch {
             }
         };
         let (key, range_end) = match words {
-            [] => return Err(Failure::bad_args(COUNT)),
+            [] | [_, _, _, ..] => return Err(Failure::bad_args(COUNT)),
             [_, _] if self.prefix => {
                 let text = "`range_end` and `--prefix` are mutually exclusive";
                 return Err(Failure::bad_args(text));
             }
             [key, end] => (kv::bytes(key), kv::bytes(end)),
-            [key, ..] if self.prefix => kv::prefix(kv::bytes(key)),
-            [key, ..] => (kv::bytes(key), <_>::default()),
+            [key] if self.prefix => kv::prefix(kv::bytes(key)),
+            [key] => (kv::bytes(key), <_>::default()),
         };
         Ok(WatchCreateRequest {
             key,
@@ -135,12 +134,12 @@ struct Line {
 
 /// Runs a concurrent watch for each line of standard input.
 async fn interactive(context: Context, from_env: &[OsString]) -> Outcome {
+    stdin::reserve();
     let client = Rc::new(context.client()?);
     let out = context.out;
     let (sender, mut lines) = mpsc::unbounded();
     std::thread::spawn(move || {
-        let mut lines = std::io::stdin().lock().lines();
-        while let Some(Ok(line)) = lines.next() {
+        while let Some(line) = stdin::line().transpose() {
             if sender.unbounded_send(line).is_err() {
                 return;
             }
@@ -160,7 +159,12 @@ async fn interactive(context: Context, from_env: &[OsString]) -> Outcome {
             let text = "error reading watch request line: EOF";
             return Err(Failure::new(Code::InvalidInput, text));
         };
-        let words = go::words(&line).unwrap_or_default();
+        let line = line?;
+        let Ok(words) = words::split(&line).inspect_err(|why| {
+            eprintln!("Invalid command {line} ({why})");
+        }) else {
+            continue;
+        };
         match words.first().and_then(|word| word.to_str()) {
             None => eprintln!("Invalid command: {line} (watch and progress supported)"),
             Some("watch") if words.len() < 2 && from_env.is_empty() => {
@@ -168,9 +172,8 @@ async fn interactive(context: Context, from_env: &[OsString]) -> Outcome {
             }
             Some("watch") => {
                 let has_separator = words.last().is_some_and(|word| word == "--");
-                let parsed = Line::try_parse_from(words);
-                let invalid = |error| Failure::bad_args(crate::args::failure(&error).to_string());
-                let watch = parsed.map_err(invalid)?.watch;
+                let parsed = words::parse::<Line>(words);
+                let watch = parsed.map_err(|error| Failure::bad_args(error.to_string()))?.watch;
                 let request = watch.request(from_env, has_separator)?;
                 let (progress, progress_requests) = mpsc::unbounded();
                 watches.push(progress);
@@ -188,7 +191,7 @@ async fn interactive(context: Context, from_env: &[OsString]) -> Outcome {
                     }
                 });
             }
-            Some("progress") => {
+            Some("progress") if words.len() == 1 => {
                 watches.retain(|progress| progress.unbounded_send(()).is_ok());
             }
             Some(_) => eprintln!("Invalid command {line} (only support watch)"),

@@ -153,8 +153,8 @@ pub struct Args {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub fill_txn: u64,
 
-    /// Lease TTL in seconds; raised if --rate is too low to renew the leases in time
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(i64).range(1..))]
+    /// Lease TTL, in seconds or as a duration; raised if --rate is too low to renew the leases in time
+    #[arg(long, default_value_t = 60, value_parser = cored_config::go::parse_ttl)]
     pub lease_ttl: i64,
 
     /// Number of watchers; they have their own connections (as many as --conns) and threads (as
@@ -551,7 +551,7 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = cored_config::go::parse_duration(text).ok();
     duration
         .filter(|duration| *duration <= Duration::from_secs(365 * 24 * 3600))
-        .ok_or_else(|| format!("{text} is not a duration such as 500ms, 10s, 2m or 1h"))
+        .ok_or_else(|| format!("{text} is not a duration such as 500ms, 10s, 2m, 1h or 7d"))
 }
 
 #[cfg(test)]

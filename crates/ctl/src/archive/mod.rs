@@ -66,10 +66,10 @@ pub struct Archive {
     path: Option<PathBuf>,
     /// How far back restores must remain possible, such as 7d or 12h. It deletes no file of
     /// another incarnation [default: keep everything].
-    #[arg(long, value_parser = days, value_name = "DURATION")]
+    #[arg(long, value_parser = go::parse_duration, value_name = "DURATION")]
     keep: Option<Duration>,
     /// Interval between snapshots. Heavy write load triggers additional ones.
-    #[arg(long, value_parser = days, default_value = "1d", value_name = "DURATION")]
+    #[arg(long, value_parser = go::parse_duration, default_value = "1d", value_name = "DURATION")]
     snapshot_every: Duration,
     #[command(flatten)]
     bucket: BucketFlags,
@@ -84,14 +84,6 @@ enum Command {
     /// Stop the archiver first, because the cluster expects any archiver that reports to it. No file is
     /// deleted.
     GiveUp,
-}
-
-/// Parses a Go duration or a number of days, such as `7d`.
-fn days(text: &str) -> Result<Duration, String> {
-    match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
-        Some(days) => Ok(Duration::from_secs(86_400) * days),
-        None => go::parse_duration(text),
-    }
 }
 
 impl Archive {
