@@ -264,8 +264,12 @@ fn text(flag: &Flag, value: &Value) -> Result<String, FileError> {
     let text = match (flag.form, value) {
         (Form::Bool, Value::Bool(is_on)) => is_on.to_string(),
         (Form::Bool, _) => return Err(type_error("bool")),
-        (Form::Count, Value::Integer(number @ 0..)) => number.to_string(),
-        (Form::Count, _) => return Err(type_error("uint")),
+        // etcd takes only numbers for these.
+        (Form::Duration | Form::Seconds, Value::Text(text)) if go::parse_duration(text).is_ok() => {
+            text.clone()
+        }
+        (Form::Count | Form::Seconds, Value::Integer(number @ 0..)) => number.to_string(),
+        (Form::Count | Form::Seconds, _) => return Err(type_error("uint")),
         (Form::Number, Value::Integer(number)) => number.to_string(),
         (Form::Number, _) => return Err(type_error("int64")),
         (Form::Duration, Value::Integer(ns)) => format!("{ns}ns"),

@@ -15,8 +15,10 @@ pub enum Form {
     /// A non-negative integer.
     Count,
     Number,
-    /// A duration in Go's format: `1h30m`, `100ms`.
+    /// A duration in Go's format, or with days: `1h30m`, `100ms`, `7d`.
     Duration,
+    /// A count of seconds, or a duration.
+    Seconds,
     /// Comma-separated URLs.
     Urls,
     /// Comma-separated URLs, or `*` for all.

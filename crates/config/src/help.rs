@@ -29,6 +29,7 @@ Usage:
 
 Flags may be written with one dash or two, and are also read from the environment:
 --data-dir from CORED_DATA_DIR, and from ETCD_DATA_DIR.
+Durations are written like 500ms, 1h30m or 7d.
 ";
 
 pub fn help() -> String {

@@ -225,6 +225,13 @@ pub enum Error {
          convert that file"
     )]
     ControlCharacter { flag: &'static str, value: String },
+    #[error(
+        "--{flag} begins or ends with a quote or with white space: {value:?}. Remove that. If the \
+         directory really has this name, write it as ./NAME/"
+    )]
+    PaddedDirectory { flag: &'static str, value: String },
+    #[error("one of --audit-prefixes begins or ends with a quote or with white space. Remove that")]
+    PaddedPrefix,
     /// The member would otherwise advertise the default URL, on which it may not be listening.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseUnset,

@@ -82,6 +82,7 @@ pub fn read(
         None => variables(environment, &mut values, &mut notices)?,
     };
     note_without_effect(&values, &mut notices);
+    warn_of_orphans(&values, &mut notices);
     let config = validate::config(&values, cpus, &mut notices)?;
     ignored::check(ignored, &config, &mut notices)?;
     Ok((config, notices))
@@ -102,6 +103,29 @@ fn note_without_effect(values: &Values, notices: &mut Vec<Notice>) {
             key: "flag",
             value: format!("--{}: {}", flag.name, flag.help),
         });
+    }
+}
+
+/// Warns of each flag that only configures a feature which is off. That is no error, because such flags
+/// stay behind once a cluster has formed or taken over.
+fn warn_of_orphans(values: &Values, notices: &mut Vec<Notice>) {
+    for flag in table::flags().filter(|flag| flag.support != Support::NoEffect) {
+        let needed = match flag.name {
+            "discovery-srv" | "discovery-srv-name" => "discovery-srv",
+            name if name.starts_with("discovery-") => "discovery-endpoints",
+            name if name.starts_with("follow-") => "follow",
+            _ => continue,
+        };
+        let is_default = value::is_same(flag.form, values.text(flag.name), flag.default);
+        if !is_default && values.text(needed).is_empty() {
+            let value = format!("--{} needs --{needed}", flag.name);
+            notices.push(Notice {
+                level: Level::Warn,
+                text: "flag is ignored",
+                key: "flag",
+                value,
+            });
+        }
     }
 }
 

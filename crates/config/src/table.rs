@@ -96,7 +96,7 @@ const FLAGS: &[Flag] = &[
         "auto-compaction-retention",
         "0",
         Form::Text,
-        "How much history to keep: a duration ('30m', '24h', or a number of hours), or a number of\n\
+        "How much history to keep: a duration ('30m', '7d', or a number of hours), or a number of\n\
          revisions. 0 disables automatic compaction.",
     ),
     etcd(MEMBER, "max-txn-ops", "128", Form::Count, "Maximum operations in a transaction."),
@@ -408,8 +408,8 @@ const FLAGS: &[Flag] = &[
         AUTH,
         "auth-token-ttl",
         "300",
-        Form::Count,
-        "Idle time in seconds after which a simple token expires.",
+        Form::Seconds,
+        "Idle time after which a simple token expires: seconds, or a duration such as '1d'.",
     ),
     etcd(
         AUTH,

@@ -57,6 +57,8 @@ const KEEPALIVE_MIN_TIME: Duration = Duration::from_secs(300);
 
 const AUTH_TOKEN_TTL: Duration = Duration::from_secs(300);
 
+const JWT_OPTIONS: [&str; 5] = ["sign-method", "pub-key", "priv-key", "ttl", "external-issuer"];
+
 /// The valid bcrypt costs, and the fallback for an invalid one.
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
 const BCRYPT_COST: u32 = 10;
@@ -67,6 +69,7 @@ pub(super) fn config(
     notices: &mut Vec<Notice>,
 ) -> Result<Config, Error> {
     reject_control_characters(values)?;
+    reject_padding(values)?;
     let name = values.text("name").to_owned();
     let data_dir = PathBuf::from(text_or_default(values, "data-dir").replace("${name}", &name));
     let wal_dir = match values.text("wal-dir") {
@@ -197,11 +200,8 @@ pub(super) fn config(
         },
         compact_hash_check_time: compact_hash_check_time(values, &features)?,
         features,
-        auth_token: auth_token(values.text("auth-token"))?,
-        auth_token_ttl: match values.count("auth-token-ttl") {
-            0 => AUTH_TOKEN_TTL,
-            seconds => Duration::from_secs(seconds),
-        },
+        auth_token: auth_token(values.text("auth-token"), notices)?,
+        auth_token_ttl: auth_token_ttl(values),
         bcrypt_cost: bcrypt_cost(values, notices),
         metrics_extensive: values.text("metrics") == "extensive",
         log,
@@ -241,6 +241,23 @@ fn reject_control_characters(values: &Values) -> Result<(), Error> {
         if let Some(value) = items.into_iter().find(|item| item.contains(char::is_control)) {
             return Err(Error::ControlCharacter { flag: flag.name, value: value.to_owned() });
         }
+    }
+    Ok(())
+}
+
+/// `docker run --env-file` keeps the quotes and the white space around a value. Any other path then
+/// fails to open, but a directory would be created, and the member would start without its data.
+/// A prefix would match no key, so nothing would be audited.
+fn reject_padding(values: &Values) -> Result<(), Error> {
+    let is_padding = |c: char| !go::is_printable(c) || matches!(c, ' ' | '"' | '\'');
+    for flag in ["data-dir", "wal-dir"] {
+        let value = values.text(flag);
+        if value.trim_matches(is_padding) != value {
+            return Err(Error::PaddedDirectory { flag, value: value.to_owned() });
+        }
+    }
+    if values.list("audit-prefixes").iter().any(|it| it.trim_matches(is_padding) != it) {
+        return Err(Error::PaddedPrefix);
     }
     Ok(())
 }
@@ -305,7 +322,7 @@ fn value_cache_bytes(values: &Values) -> Result<Option<u64>, Error> {
 }
 
 /// Parses the token type and JWT options, such as `jwt,sign-method=ES256,priv-key=key.pem,ttl=10m`.
-fn auth_token(text: &str) -> Result<AuthToken, Error> {
+fn auth_token(text: &str, notices: &mut Vec<Notice>) -> Result<AuthToken, Error> {
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
     let mut options = BTreeMap::new();
@@ -314,6 +331,10 @@ fn auth_token(text: &str) -> Result<AuthToken, Error> {
         if value.contains('=') || options.insert(name, value).is_some() {
             return Err(Error::AuthToken);
         }
+    }
+    for name in options.keys().filter(|name| kind != "jwt" || !JWT_OPTIONS.contains(name)) {
+        let text = "option of --auth-token is ignored";
+        notices.push(Notice { level: Level::Warn, text, key: "option", value: (*name).to_owned() });
     }
     // An empty option counts as missing.
     let option = |name| options.get(name).copied().filter(|value| !value.is_empty());
@@ -338,6 +359,13 @@ fn auth_token(text: &str) -> Result<AuthToken, Error> {
     }
 }
 
+fn auth_token_ttl(values: &Values) -> Duration {
+    match value::seconds(values.text("auth-token-ttl")).expect("checked when it was read") {
+        0 => AUTH_TOKEN_TTL,
+        seconds => Duration::from_secs(seconds),
+    }
+}
+
 /// As in etcd, an invalid cost is replaced by the default, with a warning.
 fn bcrypt_cost(values: &Values, notices: &mut Vec<Notice>) -> u32 {
     let cost = values.count("bcrypt-cost");
@@ -351,7 +379,7 @@ fn bcrypt_cost(values: &Values, notices: &mut Vec<Notice>) -> u32 {
 
 /// A plain number means hours or revisions; anything else is a duration. In `revision` mode, etcd
 /// treats a duration's nanoseconds as a revision count. Nobody intends that, but it loses no data,
-/// so it only gets a warning.
+/// so it only gets a warning. Days are an error, because no configuration of etcd has them.
 fn auto_compaction(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<Retention>, Error> {
     let text = text_or_default(values, "auto-compaction-retention");
     let invalid = || Error::CompactionRetention(text.to_owned());
@@ -366,6 +394,7 @@ fn auto_compaction(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<
             let ms = ms.ok_or_else(invalid)?;
             Ok((ms > 0).then_some(Retention::Period { ms }))
         }
+        "revision" if text.contains('d') => Err(invalid()),
         "revision" => {
             let nanoseconds = || i64::try_from(go::parse_duration(text).ok()?.as_nanos()).ok();
             let revisions = number.or_else(nanoseconds).ok_or_else(invalid)?;

@@ -22,6 +22,7 @@ pub(super) fn check(form: Form, text: &str) -> Result<(), String> {
         Form::Count => count(text).map(drop),
         Form::Number => number(text).map(drop),
         Form::Duration => duration(text).map(drop),
+        Form::Seconds => seconds(text).map(drop),
         Form::Urls => url::parse_list(text).map(drop).map_err(|error| error.to_string()),
         Form::Origins if matches!(text, "" | "*") => Ok(()),
         Form::Origins => check(Form::Urls, text),
@@ -30,7 +31,11 @@ pub(super) fn check(form: Form, text: &str) -> Result<(), String> {
 }
 
 pub(super) fn is_same(form: Form, one: &str, other: &str) -> bool {
-    one == other || (form == Form::Bool && boolean(one) == boolean(other))
+    match form {
+        Form::Bool => boolean(one) == boolean(other),
+        Form::Duration => duration(one) == duration(other),
+        _ => one == other,
+    }
 }
 
 pub(super) fn boolean(text: &str) -> Result<bool, String> {
@@ -66,6 +71,10 @@ pub(super) fn number(text: &str) -> Result<i64, String> {
     }
     let size = i128::from(count(digits)?) * sign;
     i64::try_from(size).map_err(|_| OUT_OF_RANGE.to_owned())
+}
+
+pub(super) fn seconds(text: &str) -> Result<u64, String> {
+    count(text).or_else(|error| go::parse_ttl(text).map(i64::cast_unsigned).map_err(|_| error))
 }
 
 /// A negative duration becomes zero, because etcd treats both alike (disabled, or the default).

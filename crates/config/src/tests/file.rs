@@ -119,7 +119,7 @@ fn invalid_file_values_are_rejected_with_etcds_messages() {
         ("name: true", "bool", "name of type string"),
         ("pre-vote: \"true\"", "string", "pre-vote of type bool"),
         ("log-outputs: stderr", "string", "log-outputs of type []string"),
-        ("grpc-keepalive-interval: 10m", "string", "grpc-keepalive-interval of type time.Duration"),
+        ("grpc-keepalive-interval: 10x", "string", "grpc-keepalive-interval of type time.Duration"),
     ] {
         assert_eq!(rejected(content), format!("{json}{found} {field}{wanted}"), "{content}");
     }

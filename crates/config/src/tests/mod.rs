@@ -8,6 +8,7 @@ mod etcd;
 mod file;
 mod ignored;
 mod tls;
+mod unused_input;
 
 fn with(
     arguments: &[&str],
