@@ -49,7 +49,10 @@ def core_seconds(pid, cores):
 def check(load, options):
     """Returns whether some second after the first ones meets the rule."""
     member = Cluster(load, f"{options.directory}/cored", 1, cores=options.cores, min_shards=options.cores)
-    flags = f"{load} --keep --key-prefix= {LOADS[load]} --endpoints http://127.0.0.1:{member.clients[0]} --quiet"
+    target = f"--keep --key-prefix= --endpoints http://127.0.0.1:{member.clients[0]} --quiet"
+    if load in ("range", "delete") or load.startswith("ycsb-"):
+        subprocess.run([f"{options.directory}/cored-loadgen", "fill", "--val-size=32", *target.split()], stdout=subprocess.DEVNULL, check=True)
+    flags = f"{load} {target} {LOADS[load]}"
     flags += "" if load == "fill" else " --warmup 0s --duration 1h"
     loadgen = Process([f"{options.directory}/cored-loadgen", *flags.split()], f"{load}-loadgen.log")
     try:

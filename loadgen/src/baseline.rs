@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 use crate::numbers::short;
 
 /// The metrics compared per operation kind: title, JSON pointer, and whether higher is better.
-const KIND_METRICS: [(&str, &str, bool); 5] = [
+const KIND_METRICS: [(&str, &str, bool); 6] = [
     ("per s", "/per_s", true),
+    ("keys per s", "/keys_per_s", true),
     ("p50 ms", "/response_ms/p50", false),
     ("p99 ms", "/response_ms/p99", false),
     ("p99.9 ms", "/response_ms/p999", false),
@@ -49,10 +50,13 @@ impl Baseline {
 
     fn rows(&self, now: &Value) -> Vec<Row> {
         let mut rows = Vec::new();
+        if is_invalid(&self.result) || is_invalid(now) {
+            return rows;
+        }
         let mut compare =
             |kind: &str, before: &Value, now: &Value, (title, path, more_is_better)| {
                 let number = |value: &Value| value.pointer(path).and_then(Value::as_f64);
-                // A number is 0 if it was not measured, for example without --server-pid.
+                // A number that was not measured is null, or 0 in the results of 0.8.
                 if let (Some(before), Some(now)) = (number(before), number(now))
                     && before > 0.0
                 {
@@ -103,6 +107,9 @@ impl Baseline {
             let now = short(now);
             let _ = writeln!(out, "{name:<32}{before:>12}{now:>12}{percent:>+9.1} %");
         }
+        if is_invalid(&self.result) || is_invalid(now) {
+            out.push_str("nothing is compared, because one of the runs is invalid\n");
+        }
         for difference in self.differences(now) {
             let _ = writeln!(out, "different {difference}");
         }
@@ -123,6 +130,10 @@ impl Baseline {
             "differences": self.differences(now),
         })
     }
+}
+
+fn is_invalid(result: &Value) -> bool {
+    result["invalid"].as_array().is_some_and(|reasons| !reasons.is_empty())
 }
 
 #[cfg(test)]
@@ -149,5 +160,8 @@ mod tests {
                 "different clients: 5 before, 6 now",
             ]
         );
+        let mut invalid = result(9000.0, 5);
+        invalid["invalid"] = json!(["5 of 5 range requests found no key"]);
+        assert!(!baseline.table(&invalid).contains('%'));
     }
 }

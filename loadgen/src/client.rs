@@ -48,7 +48,7 @@ pub struct Target {
     /// The deadline of unary calls. Only the server enforces it.
     pub call_timeout: Option<Duration>,
     /// Whether the load stops when the cluster rejects a call for lack of space.
-    pub stops_at_quota: bool,
+    pub stops_without_space: bool,
     pub invocation: Arc<Invocation>,
 }
 
@@ -243,9 +243,9 @@ impl Caller {
         let target = &self.connection.target;
         target.invocation.pending_calls.fetch_sub(1, Ordering::Relaxed);
         if matches!(&reply, Err(CallError::Status { message, .. }) if message == NO_SPACE) {
-            target.invocation.note_full_quota();
-            if target.stops_at_quota {
-                target.invocation.stop_for(StopReason::QuotaFull);
+            target.invocation.note_no_space();
+            if target.stops_without_space {
+                target.invocation.stop_for(StopReason::NoSpace);
             }
         }
         reply

@@ -14,7 +14,7 @@ const POINTS_MAX: usize = 240;
 const BAND_NS: f64 = 500.0;
 const BANDS_PER_DOUBLING: f64 = 4.0;
 /// A shorter sample is merged into the previous point, because its rate would be too noisy.
-const SAMPLE_MIN: Duration = Duration::from_millis(500);
+pub(crate) const SAMPLE_MIN: Duration = Duration::from_millis(500);
 
 /// The points of a run, in order.
 #[derive(Clone, Debug)]
@@ -78,8 +78,9 @@ impl History {
     pub fn json(&self) -> Value {
         let point = |point: &Point| {
             let first = point.bands.iter().position(|&count| count > 0).unwrap_or(0);
-            let wall_s = point.spent.wall.as_secs_f64().max(1e-9);
-            let cores = |time: Duration| time.as_secs_f64() / wall_s;
+            let wall_s = point.spent.wall.as_secs_f64();
+            // No CPU time is known once a server has exited.
+            let cores = |time: Duration| (wall_s > 0.0).then(|| time.as_secs_f64() / wall_s);
             json!({
                 "start_s": point.start.as_secs_f64(), "length_s": point.length.as_secs_f64(),
                 "ok": point.ok, "failed": point.failed,

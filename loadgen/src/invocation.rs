@@ -17,7 +17,7 @@ pub enum StopReason {
     )]
     QuotaNear,
     #[error("stopped, because the cluster rejects writes: database space exceeded")]
-    QuotaFull,
+    NoSpace,
 }
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub struct Invocation {
     stop_reason: OnceLock<StopReason>,
     /// Unary calls that are in flight or were abandoned. The server may still apply them.
     pub pending_calls: AtomicU64,
-    is_quota_full: AtomicBool,
+    has_no_space: AtomicBool,
     leases: Mutex<Vec<i64>>,
 }
 
@@ -42,7 +42,7 @@ impl Default for Invocation {
             stop: Arc::default(),
             stop_reason: OnceLock::new(),
             pending_calls: AtomicU64::new(0),
-            is_quota_full: AtomicBool::new(false),
+            has_no_space: AtomicBool::new(false),
             leases: Mutex::default(),
         }
     }
@@ -63,13 +63,13 @@ impl Invocation {
         self.stop.load(Ordering::Relaxed)
     }
 
-    pub fn note_full_quota(&self) {
-        self.is_quota_full.store(true, Ordering::Relaxed);
+    pub fn note_no_space(&self) {
+        self.has_no_space.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the cluster has reported a full quota, even after the load had stopped.
-    pub fn is_quota_full(&self) -> bool {
-        self.is_quota_full.load(Ordering::Relaxed)
+    /// Whether the cluster has reported a lack of space, even after the load had stopped.
+    pub fn has_no_space(&self) -> bool {
+        self.has_no_space.load(Ordering::Relaxed)
     }
 
     /// The IDs of the leases that the clients have been granted.

@@ -170,6 +170,14 @@ impl KeyPicker {
         self.count
     }
 
+    /// The numbers of the keys at the start of a load.
+    pub fn initial_keys(&self) -> Range<u64> {
+        match self.shape {
+            KeyDistribution::Queue { first } => first..first + self.count,
+            _ => 0..self.count,
+        }
+    }
+
     /// Takes up to `keys` consecutive unused numbers. Returns `None` once all are used.
     pub fn take_run(&self, keys: u64) -> Option<Range<u64>> {
         let start = self.next.fetch_add(keys.max(1), Ordering::Relaxed);

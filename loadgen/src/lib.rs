@@ -3,6 +3,7 @@
 //! **Invariants.** It uses only the public API, so results for cored and etcd are comparable. The
 //! cluster may be in production, so it writes only under its prefix, deletes only keys that it has
 //! created, and compacts only if it is told to.
+//! A figure for which it has too few samples is omitted, and a run that did nothing fails.
 //! **It must not know** about the server's internals.
 //!
 //! In a *closed loop*, each client sends its next request when the previous response arrives, which
@@ -21,7 +22,9 @@
 
 pub mod args;
 pub mod cleanup;
+pub mod existing_keys;
 pub mod invocation;
+pub mod no_space;
 pub mod quota;
 pub mod run;
 pub mod server;
@@ -50,6 +53,7 @@ pub mod wire;
 pub mod history;
 pub mod record;
 pub mod usage;
+pub mod validity;
 
 pub mod baseline;
 pub mod hlog;
@@ -57,6 +61,7 @@ mod numbers;
 pub mod page;
 pub mod report;
 pub mod screen;
+pub mod sizing;
 
 #[cfg(test)]
 mod fake;

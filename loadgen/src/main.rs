@@ -16,8 +16,10 @@ use cored_loadgen::args::Args;
 use cored_loadgen::baseline::Baseline;
 use cored_loadgen::cleanup;
 use cored_loadgen::client::CallError;
+use cored_loadgen::existing_keys;
 use cored_loadgen::hlog::Hlog;
 use cored_loadgen::invocation::StopReason;
+use cored_loadgen::no_space;
 use cored_loadgen::page::page;
 use cored_loadgen::quota;
 use cored_loadgen::readback::{ReadBackPlan, read_back};
@@ -37,11 +39,6 @@ const EXIT_UNABLE: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 /// What a shell reports for Ctrl-C.
 const EXIT_STOPPED: u8 = 130;
-
-const ALARM_STAYS: &str = "the cluster has reached its quota. Its NOSPACE alarm stays raised, and \
-    rejects everybody's writes. To clear it, delete any kept keys, and run `coredctl compaction \
-    REVISION`, which discards the history of all keys, then `coredctl defrag --cluster` if the \
-    server is etcd, and `coredctl alarm disarm`";
 
 fn main() {
     let words: Vec<String> =
@@ -69,6 +66,11 @@ enum Error {
     Server(#[from] EndpointError),
     #[error("cannot read the keys under {prefix:?} (see --user and --key-prefix): {source}")]
     Access { prefix: String, source: cored_client::Error },
+    #[error(
+        "this load needs a fill: most of its {keys} keys under {prefix:?} do not exist. Run the \
+         fill load first, with the same --keys, --key-prefix and --key-size, and pass --keep to both"
+    )]
+    NotFilled { prefix: String, keys: u64 },
     #[error(
         "keys may be left under {prefix:?}; remove them with `coredctl del --prefix`: {source}"
     )]
@@ -135,15 +137,18 @@ impl Output<'_> {
 fn measure_and_clean_up(args: &Args) -> Result<u8, Error> {
     let client = args.client().map_err(Error::Usage)?;
     let job = args.job(&client).map_err(Error::Usage)?;
-    let server = block_on(inspect(args, &client))?;
+    let server = block_on(inspect(args, &client, &job))?;
     stop_on_signals(args).map_err(machine_error("handle signals"))?;
     let code = measure(args, &client, &server, job).unwrap_or_else(|error| error.print());
     // The first client's connection was closed with its executor.
     let client = Client::new(client.settings().clone()).pinned(client.pin());
-    let cleaned = block_on(clean_up(args, &client));
-    if args.invocation.is_quota_full() {
-        say(ALARM_STAYS);
-    }
+    let cleaned = block_on(async {
+        // Ask before the keys are removed, which can clear the alarm.
+        if args.invocation.has_no_space() {
+            no_space::limits(&client, &server).await.into_iter().for_each(say);
+        }
+        clean_up(args, &client).await
+    });
     match cleaned {
         Ok(()) => Ok(code),
         Err(error) => {
@@ -158,10 +163,20 @@ fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error>
     cored_client::runtime().map_err(machine_error("start an executor"))?.block_on(work)
 }
 
-/// Identifies the server. For a load with a prefix of its own, checks that the keys can be found
-/// again for their removal, and starts to watch the quota.
-async fn inspect(args: &Args, client: &Client) -> Result<Server, Error> {
+/// Identifies the server, and checks that it has the keys that the load needs. For a load with a
+/// prefix of its own, checks that the keys can be found again for their removal, and starts to watch
+/// the quota.
+async fn inspect(args: &Args, client: &Client, job: &Job) -> Result<Server, Error> {
     let server = Server::identify(client).await?;
+    if job.plan.needs_fill {
+        let prefix = job.plan.prefix.clone();
+        let keys = job.plan.settings.picker.count();
+        match existing_keys::are_present(client, &job.plan.settings).await {
+            Ok(true) => {}
+            Ok(false) => return Err(Error::NotFilled { prefix, keys }),
+            Err(source) => return Err(Error::Access { prefix, source }),
+        }
+    }
     if let Some(prefix) = args.own_prefix() {
         let access = cleanup::check_access(client, &prefix).await;
         access.map_err(|source| Error::Access { prefix, source })?;
@@ -295,7 +310,7 @@ fn find_highest_rate(
     server: &Server,
     screen: &mut Screen,
 ) -> Result<(Job, Measurements, Sweep), Error> {
-    let mut sweep = Sweep::new(args.slo, args.rate);
+    let mut sweep = Sweep::new(args.slo, args.rate, args.duration);
     let mut last = None;
     while let Some(rate_per_s) = sweep.next_rate() {
         let job = args.step(rate_per_s).job(client).map_err(Error::Usage)?;
@@ -311,8 +326,9 @@ fn find_highest_rate(
             sweep: None,
             command: "",
         };
-        let step = sweep.add(rate_per_s, &job, &measured, report.has_failures());
-        screen.note(&step.to_string());
+        if let Some(step) = sweep.add(rate_per_s, &job, &measured, report.has_failures()) {
+            screen.note(&step.to_string());
+        }
         last = Some((job, measured));
     }
     let (job, measured) = last.expect("the first rate is always tried");

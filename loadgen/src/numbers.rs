@@ -10,6 +10,11 @@ pub(crate) fn milliseconds(ns: u64) -> String {
     short(ns as f64 / 1e6)
 }
 
+/// A latency in milliseconds, or a dash if it is unknown.
+pub(crate) fn milliseconds_or_dash(ns: Option<u64>) -> String {
+    ns.map_or_else(|| "-".to_owned(), milliseconds)
+}
+
 /// A number with three decimals, fewer if it is large.
 pub(crate) fn short(number: f64) -> String {
     match number {

@@ -47,8 +47,8 @@ async fn poll(member: &Client, limit_bytes: i64, invocation: &Invocation) {
         if let Ok(status) = member.call(&StatusRequest {}).await {
             // `--cheap` decodes no errors, so it learns of the alarm only here.
             if status.errors.iter().any(|error| error.contains("NOSPACE")) {
-                invocation.note_full_quota();
-                invocation.stop_for(StopReason::QuotaFull);
+                invocation.note_no_space();
+                invocation.stop_for(StopReason::NoSpace);
             }
             let left_bytes = limit_bytes.saturating_sub(used_bytes(&status));
             if left_bytes <= 0 {

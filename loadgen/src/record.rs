@@ -26,6 +26,14 @@ pub fn latencies() -> Histogram<u64> {
         .expect("the bounds are constants that fit")
 }
 
+/// The latency at this quantile, or `None` if there are too few samples for one to lie above it.
+/// For example, a p99 needs 100 samples: that of fewer would only be their maximum, which is the
+/// quantile 1.
+pub fn quantile_ns(latencies: &Histogram<u64>, quantile: f64) -> Option<u64> {
+    let needed = if quantile < 1.0 { (1.0 / (1.0 - quantile)).round() as u64 } else { 1 };
+    (latencies.len() >= needed).then(|| latencies.value_at_quantile(quantile))
+}
+
 /// The results of one kind of operation.
 #[derive(Clone, Debug)]
 pub struct KindRecord {
@@ -36,8 +44,10 @@ pub struct KindRecord {
     pub service: Histogram<u64>,
     pub ok: u64,
     pub failed: u64,
-    /// Keys returned in responses.
+    /// See [`ResponseSummary::keys`].
     pub keys: u64,
+    /// Ranges and deletions that found no key.
+    pub missed: u64,
     /// Operations that had no effect: a failed compare, an expired lease, or a compacted list.
     pub rejected: u64,
 }
@@ -50,6 +60,7 @@ impl KindRecord {
             ok: 0,
             failed: 0,
             keys: 0,
+            missed: 0,
             rejected: 0,
         }
     }
@@ -69,6 +80,7 @@ impl KindRecord {
         self.ok += other.ok;
         self.failed += other.failed;
         self.keys += other.keys;
+        self.missed += other.missed;
         self.rejected += other.rejected;
     }
 }
@@ -99,6 +111,7 @@ impl Record {
         record.service.saturating_record(service_ns);
         record.ok += 1;
         record.keys += response.keys;
+        record.missed += u64::from(response.is_miss);
         record.rejected += u64::from(response.compare_failed);
     }
 
@@ -152,6 +165,7 @@ impl Record {
             kind.ok = 0;
             kind.failed = 0;
             kind.keys = 0;
+            kind.missed = 0;
             kind.rejected = 0;
         }
         self.errors.clear();
@@ -171,6 +185,11 @@ impl Stops {
         if let Some(last) = self.last_success.replace(now) {
             self.longest = self.longest.max(now - last);
         }
+    }
+
+    /// Includes a stop that lasts until `end`. `None` if no request has succeeded.
+    fn longest_until(&self, end: Instant) -> Option<Duration> {
+        Some(self.longest.max(end.saturating_duration_since(self.last_success?)))
     }
 }
 
@@ -238,9 +257,9 @@ impl ThreadStats {
         }
     }
 
-    /// The longest time between two successful requests after the warm-up.
-    pub fn longest_stop(&self) -> Duration {
-        self.stops().longest
+    /// The longest time from a successful request after the warm-up to the next one, or to `end`.
+    pub fn longest_stop(&self, end: Instant) -> Option<Duration> {
+        self.stops().longest_until(end)
     }
 
     fn stops(&self) -> MutexGuard<'_, Stops> {
@@ -288,10 +307,24 @@ mod tests {
     fn the_longest_stop_is_the_longest_time_between_two_successes() {
         let start = Instant::now();
         let mut stops = Stops::default();
+        assert_eq!(stops.longest_until(start), None);
         for at_ms in [500, 501, 541, 550] {
             stops.note_success(start + Duration::from_millis(at_ms));
         }
-        assert_eq!(stops.longest, Duration::from_millis(40));
+        let until = |end_ms| stops.longest_until(start + Duration::from_millis(end_ms));
+        assert_eq!(until(560), Some(Duration::from_millis(40)));
+        assert_eq!(until(900), Some(Duration::from_millis(350)), "the server never recovered");
+    }
+
+    #[test]
+    fn a_percentile_needs_a_sample_above_it() {
+        for (quantile, needed) in [(1.0, 1), (0.5, 2), (0.9, 10), (0.99, 100), (0.999, 1000)] {
+            let mut samples = latencies();
+            samples.saturating_record_n(1_000_000, needed - 1);
+            assert_eq!(quantile_ns(&samples, quantile), None);
+            samples.saturating_record(1_000_000);
+            assert_eq!(quantile_ns(&samples, quantile), Some(samples.max()));
+        }
     }
 
     #[test]

@@ -6,16 +6,18 @@ use std::time::{Duration, UNIX_EPOCH};
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
-use crate::numbers::{grouped, milliseconds, per_second};
-use crate::record::KindRecord;
+use crate::numbers::{grouped, milliseconds_or_dash, per_second};
+use crate::record::{KindRecord, quantile_ns};
 use crate::run::{Job, Measurements};
 use crate::schedule::Arrivals;
 use crate::server::Server;
+use crate::sizing::Sizing;
 use crate::sweep::Sweep;
-use crate::usage::machine;
+use crate::tag::TAG_BYTES;
+use crate::usage::{PROCESS_TIME_MIN, WALL_TIME_MIN, machine};
+use crate::validity;
 use crate::verify::Verdict;
 use crate::worker::Pacing;
-use crate::workload::Kind;
 
 /// The exit code if a guarantee was violated.
 pub const EXIT_BROKEN: u8 = 4;
@@ -34,12 +36,16 @@ pub struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// 0 on success; 3 if requests failed, the rate was not reached, or a sweep found no rate; 4 if
-    /// a guarantee was violated.
+    /// 0 on success; 3 if requests failed or did nothing, the rate was not reached, or a sweep found
+    /// no rate; 4 if a guarantee was violated.
     pub fn exit_code(&self) -> u8 {
         let is_good = match self.sweep {
-            Some(sweep) => sweep.highest().is_some(),
-            None => !self.has_failures() && !self.is_behind(),
+            Some(sweep) => sweep.result().is_some(),
+            None => {
+                !self.has_failures()
+                    && !self.measured.is_behind(self.job)
+                    && self.defects().is_empty()
+            }
         };
         if self.is_broken() {
             EXIT_BROKEN
@@ -62,13 +68,13 @@ impl Report<'_> {
             || self.measured.outcome.pending > 0
     }
 
-    /// Whether an open loop fell behind its rate, leaving more than 1 % of the due requests unsent.
-    /// The tolerance covers requests that become due just before the end.
-    fn is_behind(&self) -> bool {
-        let requests = self.job.requests(&self.measured.record);
-        let sent = requests.ok + requests.failed;
-        let unsent = self.measured.outcome.unsent;
-        unsent > 0 && unsent * 100 > sent + unsent
+    /// The reasons why the figures do not describe the load.
+    fn defects(&self) -> Vec<String> {
+        let mut defects = validity::defects(self.job, self.measured);
+        if self.verdict.is_some_and(|verdict| verdict.keys == 0) {
+            defects.push("no write was acknowledged, so nothing was verified".to_owned());
+        }
+        defects
     }
 
     /// The human-readable result.
@@ -80,7 +86,11 @@ impl Report<'_> {
             "", "count", "per s", "failed", "p50 ms", "p90", "p99", "p99.9", "max"
         );
         for (name, kind) in self.rows() {
-            if self.is_open() && name != "event" {
+            if self.job.is_fill() {
+                let rate = grouped(per_second(kind.keys, self.measured.window));
+                let _ = writeln!(out, "{:<24}{:>11}{rate:>11}", "fill: keys", kind.keys);
+                self.row(&mut out, "fill: requests", &kind, &kind.response);
+            } else if self.is_open() && name != "event" {
                 self.row(&mut out, &format!("{name} since due"), &kind, &kind.response);
                 self.row(&mut out, &format!("{name} since sent"), &kind, &kind.service);
             } else {
@@ -89,7 +99,11 @@ impl Report<'_> {
         }
         out.push('\n');
         self.costs(&mut out);
+        if let Some(sizing) = self.sizing() {
+            let _ = writeln!(out, "{}", sizing.summary());
+        }
         self.problems(&mut out);
+        self.checks(&mut out);
         if let Some(sweep) = self.sweep {
             out.push_str(&sweep.conclusion());
         }
@@ -166,27 +180,37 @@ impl Report<'_> {
             grouped(per_second(kind.ok, self.measured.window)),
             kind.failed
         );
-        for quantile in [0.5, 0.9, 0.99, 0.999] {
-            let _ = write!(out, "{:>9}", milliseconds(latency.value_at_quantile(quantile)));
+        for quantile in [0.5, 0.9, 0.99, 0.999, 1.0] {
+            let _ = write!(out, "{:>9}", milliseconds_or_dash(quantile_ns(latency, quantile)));
         }
-        let _ = writeln!(out, "{:>9}", milliseconds(latency.max()));
+        out.push('\n');
     }
 
     fn costs(&self, out: &mut String) {
         let total = self.measured.record.total();
-        if total.keys > 0 {
+        if total.keys > 0 && !self.job.is_fill() {
             let rate = per_second(total.keys, self.measured.window);
             let _ = writeln!(out, "keys in responses {} ({} a second)", total.keys, grouped(rate));
+        }
+        if total.missed > 0 {
+            let _ = writeln!(out, "requests that found no key {}", total.missed);
         }
         if total.rejected > 0 {
             let _ = writeln!(out, "failed compares or expired leases {}", total.rejected);
         }
-        if let Some(cost) = self.cost() {
-            let _ = write!(out, "cpu: {:.1} µs per operation in this process", cost.own_us);
-            if !self.job.server_pids.is_empty() {
-                let _ = write!(out, ", {:.1} µs in the server", cost.server_us);
+        if let Some(cost) = self.cost()
+            && let Some(own_us) = cost.own_us
+        {
+            let _ = write!(out, "cpu: {own_us:.1} µs per operation in this process");
+            if let Some(server_us) = cost.server_us {
+                let _ = write!(out, ", {server_us:.1} µs in the server");
+            } else if !self.job.server_pids.is_empty() {
+                out.push_str(", too little to measure in the server");
             }
-            let _ = writeln!(out, "; other processes used {:.1} % of a core", cost.foreign_percent);
+            if let Some(percent) = cost.foreign_percent {
+                let _ = write!(out, "; other processes used {percent:.1} % of a core");
+            }
+            out.push('\n');
         }
         for (pid, memory) in self.job.server_pids.iter().zip(&self.measured.resident_kib) {
             if let Some((now, peak)) = memory {
@@ -211,19 +235,19 @@ impl Report<'_> {
                 outcome.unsent
             );
         }
-        if self.has_started_without_keys() {
-            out.push_str(
-                "the load started without keys: to use existing ones, run the fill load first, \
-                 and pass --keep to both\n",
-            );
-        }
-        if self.is_behind() {
+        if self.measured.is_behind(self.job) {
             let _ = writeln!(
                 out,
                 "the rate was not reached with {} clients: the server is too slow, or --clients is too low",
                 self.job.plan.clients
             );
         }
+        for defect in self.defects() {
+            let _ = writeln!(out, "invalid result: {defect}");
+        }
+    }
+
+    fn checks(&self, out: &mut String) {
         if let Some(tally) = &self.measured.tally {
             let _ = writeln!(
                 out,
@@ -231,11 +255,16 @@ impl Report<'_> {
                 tally.watchers, tally.events, tally.missed, tally.out_of_order
             );
         }
-        if let Some(verdict) = self.verdict {
+        if let Some(verdict) = self.verdict.filter(|verdict| verdict.keys > 0) {
+            let wrong = if self.compares_values() {
+                format!("{} wrong", verdict.wrong)
+            } else {
+                format!("values not compared (--val-size is below {TAG_BYTES})")
+            };
             let _ = writeln!(
                 out,
-                "read back {} keys: {} lost, {} wrong, {} acknowledgements out of order, {} written by others",
-                verdict.keys, verdict.lost, verdict.wrong, verdict.out_of_order, verdict.foreign
+                "read back {} keys: {} lost, {wrong}, {} acknowledgements out of order, {} written by others",
+                verdict.keys, verdict.lost, verdict.out_of_order, verdict.foreign
             );
             for example in &verdict.examples {
                 let _ = writeln!(out, "  {example}");
@@ -243,19 +272,18 @@ impl Report<'_> {
         }
     }
 
-    /// Whether the load reads or deletes keys, and none existed at its start.
-    fn has_started_without_keys(&self) -> bool {
-        let plan = &self.job.plan;
-        if plan.is_prefix_new {
-            return plan
-                .settings
-                .mix
-                .kinds()
-                .any(|kind| matches!(kind, Kind::Range | Kind::Delete));
-        }
-        let is_range = |(name, kind): &(_, KindRecord)| *name == "range" && kind.ok > 0;
-        // With `--cheap`, the keys are not counted.
-        !plan.is_cheap && self.rows().iter().any(|row| is_range(row) && row.1.keys == 0)
+    /// Whether `--verify` can tell the values apart, and not only their revisions.
+    fn compares_values(&self) -> bool {
+        self.job.plan.settings.value_len_bytes >= TAG_BYTES
+    }
+
+    /// `None` unless a fill has written keys to cored.
+    fn sizing(&self) -> Option<Sizing> {
+        let settings = &self.job.plan.settings;
+        let has_filled = self.job.is_fill() && self.measured.record.kinds[0].keys > 0;
+        (has_filled && self.server.is("cored")).then(|| {
+            Sizing::new(self.job.plan_keys, settings.names.len_bytes(), settings.value_len_bytes)
+        })
     }
 
     /// The machine-readable result. Field names include their units.
@@ -288,7 +316,7 @@ impl Report<'_> {
             },
             "window_s": measured.window.as_secs_f64(),
             "kinds": kinds,
-            "longest_stop_ms": measured.longest_stop.as_secs_f64() * 1e3,
+            "longest_stop_ms": measured.longest_stop.map(|stop| stop.as_secs_f64() * 1e3),
             "history": measured.history.json(),
             "cpu": self.cost().map(|cost| json!({
                 "own_us_per_op": cost.own_us, "server_us_per_op": cost.server_us,
@@ -300,6 +328,8 @@ impl Report<'_> {
             "resident_peak_kib": measured.resident_kib.iter()
                 .map(|memory| memory.map(|(_, peak)| peak)).collect::<Vec<_>>(),
             "sweep": self.sweep.map(Sweep::json),
+            "sizing": self.sizing().as_ref().map(Sizing::json),
+            "invalid": self.defects(),
             "errors": measured.record.errors,
             "unanswered": measured.outcome.pending,
             "unsent": measured.outcome.unsent,
@@ -308,9 +338,10 @@ impl Report<'_> {
                 "missed": tally.missed, "out_of_order": tally.out_of_order,
             })),
             "verify": self.verdict.map(|verdict| json!({
-                "keys": verdict.keys, "lost": verdict.lost, "wrong": verdict.wrong,
+                "keys": verdict.keys, "lost": verdict.lost,
+                "wrong": self.compares_values().then_some(verdict.wrong),
                 "out_of_order": verdict.out_of_order, "foreign": verdict.foreign,
-                "good": verdict.is_good(), "examples": verdict.examples,
+                "good": verdict.keys > 0 && verdict.is_good(), "examples": verdict.examples,
             })),
         })
     }
@@ -318,7 +349,9 @@ impl Report<'_> {
     fn kind_json(&self, kind: &KindRecord) -> Value {
         json!({
             "ok": kind.ok, "failed": kind.failed, "keys": kind.keys, "refused": kind.rejected,
+            "missed": (!self.job.plan.is_cheap).then_some(kind.missed),
             "per_s": per_second(kind.ok, self.measured.window),
+            "keys_per_s": self.job.is_fill().then(|| per_second(kind.keys, self.measured.window)),
             "response_ms": quantiles(&kind.response),
             "service_ms": quantiles(&kind.service),
         })
@@ -333,38 +366,41 @@ impl Report<'_> {
         let spent = self.measured.spent?;
         let headline = self.job.headline(&self.measured.record);
         let operations = headline.ok + if self.job.watch.is_some() { 0 } else { headline.failed };
-        let each = |time: Duration| time.as_secs_f64() * 1e6 / operations.max(1) as f64;
+        let each = |time: Duration| {
+            (headline.ok > 0).then(|| time.as_secs_f64() * 1e6 / operations as f64)
+        };
+        let foreign_percent = 100.0 * spent.foreign.div_duration_f64(spent.wall);
         Some(Cost {
             own_us: each(spent.own),
-            server_us: each(spent.servers),
+            server_us: if spent.servers < PROCESS_TIME_MIN { None } else { each(spent.servers) },
             own_s: spent.own.as_secs_f64(),
             server_s: spent.servers.as_secs_f64(),
-            foreign_percent: 100.0 * spent.foreign.as_secs_f64()
-                / spent.wall.as_secs_f64().max(1e-9),
+            foreign_percent: (spent.wall >= WALL_TIME_MIN).then_some(foreign_percent),
         })
     }
 }
 
+/// A figure is `None` if no operation succeeded, or if the kernel's clock is too coarse for it.
 struct Cost {
-    own_us: f64,
-    server_us: f64,
+    own_us: Option<f64>,
+    server_us: Option<f64>,
     own_s: f64,
     server_s: f64,
-    foreign_percent: f64,
+    foreign_percent: Option<f64>,
 }
 
 fn quantiles(latency: &Histogram<u64>) -> Value {
-    let ms = |quantile| latency.value_at_quantile(quantile) as f64 / 1e6;
+    let ms = |quantile| quantile_ns(latency, quantile).map(|ns| ns as f64 / 1e6);
     json!({
-        "mean": latency.mean() / 1e6, "p50": ms(0.5), "p90": ms(0.9), "p99": ms(0.99),
-        "p999": ms(0.999), "max": latency.max() as f64 / 1e6, "curve": curve(latency),
+        "mean": (!latency.is_empty()).then(|| latency.mean() / 1e6),
+        "p50": ms(0.5), "p90": ms(0.9), "p99": ms(0.99), "p999": ms(0.999), "max": ms(1.0),
+        "curve": curve(latency),
     })
 }
 
-/// Latencies in milliseconds at the quantiles 1 − 2^(−i / 2) for i = 0, 1, 2, … up to the maximum,
-/// which samples the tail evenly on a log scale.
+/// Latencies in milliseconds at the quantiles 1 − 2^(−i / 2) for i = 0, 1, 2, …, as far as there are
+/// enough samples. That covers the tail evenly on a log scale.
 fn curve(latency: &Histogram<u64>) -> Vec<f64> {
-    let ends = (latency.len().max(1) as f64).log2() * 2.0;
-    let quantiles = (0..=ends.ceil() as i32).map(|i| 1.0 - 0.5_f64.powf(f64::from(i) / 2.0));
-    quantiles.map(|quantile| latency.value_at_quantile(quantile) as f64 / 1e6).collect()
+    let quantiles = (0..100).map(|i| 1.0 - 0.5_f64.powf(f64::from(i) / 2.0));
+    quantiles.map_while(|quantile| Some(quantile_ns(latency, quantile)? as f64 / 1e6)).collect()
 }

@@ -4,7 +4,9 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
 
-use crate::numbers::{grouped, milliseconds, per_second};
+use crate::history::SAMPLE_MIN;
+use crate::numbers::{grouped, milliseconds_or_dash, per_second};
+use crate::record::quantile_ns;
 use crate::run::Progress;
 
 const SECONDS_SHOWN: usize = 40;
@@ -40,6 +42,10 @@ impl Screen {
     }
 
     pub fn show(&mut self, progress: &Progress) {
+        // The last report of a run may cover only a moment, which is too short for a rate.
+        if progress.interval < SAMPLE_MIN {
+            return;
+        }
         match self.style {
             Style::Quiet => {}
             Style::Lines => self.note(&progress_line(progress)),
@@ -75,11 +81,9 @@ impl Screen {
 
     fn draw(&mut self, progress: &Progress) -> String {
         let total = progress.record.total();
-        let rate = per_second(progress.responded, progress.interval);
-        // The last report of a run may cover only a moment.
-        if progress.interval.as_millis() >= 500 {
-            self.rates.push_back(rate);
-        }
+        let count = if progress.is_fill { total.keys } else { progress.responded };
+        let rate = per_second(count, progress.interval);
+        self.rates.push_back(rate);
         if self.rates.len() > SECONDS_SHOWN {
             self.rates.pop_front();
         }
@@ -88,12 +92,12 @@ impl Screen {
         let latencies = if total.response.is_empty() {
             "-".to_owned()
         } else {
-            let quantile = |quantile| milliseconds(total.response.value_at_quantile(quantile));
-            let longest = milliseconds(total.response.max());
-            format!("p50 {}   p99 {}   max {longest} ms", quantile(0.5), quantile(0.99))
+            let at = |quantile| milliseconds_or_dash(quantile_ns(&total.response, quantile));
+            format!("p50 {}   p99 {}   max {} ms", at(0.5), at(0.99), at(1.0))
         };
+        let title = if progress.is_fill { "keys/s" } else { "rate" };
         format!(
-            "time     {:.0} s{phase}\nrate     {:<9} {}\nlatency  {latencies}\nfailed   {}\n",
+            "time     {:.0} s{phase}\n{title:<9}{:<9} {}\nlatency  {latencies}\nfailed   {}\n",
             progress.since_start.as_secs_f64(),
             grouped(rate),
             bars(&self.rates),
@@ -113,22 +117,20 @@ fn progress_line(progress: &Progress) -> String {
     let rate = per_second(progress.responded, progress.interval);
     let mut line =
         format!("{:7.1} s {:>9} op/s", progress.since_start.as_secs_f64(), grouped(rate));
+    if progress.is_fill {
+        let _ = write!(line, " {:>9} keys/s", grouped(per_second(total.keys, progress.interval)));
+    }
     if progress.warming_up {
         line.push_str("  warm-up");
         return line;
     }
     // With a backlog, all responses in this second may be for requests that were due during the
     // warm-up.
-    if total.response.is_empty() {
-        return line;
+    if !total.response.is_empty() {
+        let at = |quantile| milliseconds_or_dash(quantile_ns(&total.response, quantile));
+        let _ =
+            write!(line, "  p50 {:>7} ms  p99 {:>7} ms  max {:>7} ms", at(0.5), at(0.99), at(1.0));
     }
-    let _ = write!(
-        line,
-        "  p50 {:>7} ms  p99 {:>7} ms  max {:>7} ms",
-        milliseconds(total.response.value_at_quantile(0.5)),
-        milliseconds(total.response.value_at_quantile(0.99)),
-        milliseconds(total.response.max()),
-    );
     if total.failed > 0 {
         let _ = write!(line, "  {} failed", total.failed);
     }
@@ -145,7 +147,9 @@ mod tests {
     #[test]
     fn the_live_display_and_the_plain_line_show_the_same_numbers() {
         let mut record = Record::new(1);
-        record.succeeded(0, 2_000_000, 1_000_000, &ResponseSummary::default());
+        for _ in 0..2 {
+            record.succeeded(0, 2_000_000, 1_000_000, &ResponseSummary::default());
+        }
         record.failed(0, "no");
         let second = Duration::from_secs(1);
         let progress = Progress {
@@ -153,13 +157,14 @@ mod tests {
             interval: second,
             warming_up: false,
             responded: 1234,
+            is_fill: false,
             record: &record,
         };
         let mut screen = Screen::new(true);
         screen.draw(&Progress { responded: 617, ..progress });
         let text = screen.draw(&Progress { record: &record, ..progress });
         let expected = "time     3 s\nrate     1,234     ▅█\n\
-                        latency  p50 2.001   p99 2.001   max 2.001 ms\nfailed   2\n";
+                        latency  p50 2.001   p99 -   max 2.001 ms\nfailed   2\n";
         assert_eq!(text, expected);
         let line = progress_line(&progress);
         assert!(line.contains("1,234 op/s") && line.ends_with("1 failed"), "{line}");

@@ -61,6 +61,11 @@ impl Server {
         Server { endpoints: Vec::new(), members: Ok(Vec::new()) }
     }
 
+    /// Whether every endpoint is known to be a server of this name, `cored` or `etcd`.
+    pub fn is(&self, name: &str) -> bool {
+        self.endpoints.iter().all(|(_, release)| release.as_ref().is_ok_and(|it| it.name == name))
+    }
+
     /// The distinct releases, such as `cored 0.8.0`. There are two during an upgrade.
     fn releases(&self) -> String {
         let mut releases = Vec::new();

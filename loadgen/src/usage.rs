@@ -13,6 +13,12 @@ use procfs::{CpuInfo, Current as _, FromRead as _, FromReadSI as _, KernelStats,
 /// The unit of times in /proc: 1/100 s on every architecture.
 const TICK_MS: u64 = 10;
 
+/// A process's time in /proc must be at least this long to be right within a tenth.
+pub const PROCESS_TIME_MIN: Duration = Duration::from_millis(10 * TICK_MS);
+
+/// The machine's time in /proc must cover this long to be right within a percent of a core.
+pub const WALL_TIME_MIN: Duration = Duration::from_millis(100 * TICK_MS);
+
 /// A snapshot of cumulative CPU times.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {

@@ -101,7 +101,7 @@ impl WriteLedger {
         verdict: &mut Verdict,
     ) {
         let Some(known) = self.keys.get(&key) else { return };
-        verdict.keys += 1;
+        verdict.keys += u64::from(known.revision > 0);
         let (count, what) = match found {
             None if known.tag.is_none() || known.indeterminate_deletion => return,
             None => (&mut verdict.lost, "absent".to_owned()),
@@ -142,6 +142,7 @@ const EXAMPLES_MAX: usize = 10;
 /// The result of reading everything back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
+    /// The keys with an acknowledged write.
     pub keys: u64,
     pub lost: u64,
     /// Keys with a wrong value at the acknowledged revision.

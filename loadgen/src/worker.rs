@@ -60,8 +60,8 @@ pub struct Plan {
     pub settings: Arc<Settings>,
     /// The prefix of every key that the load reads or writes.
     pub prefix: String,
-    /// Whether the invocation has chosen a prefix of its own, under which no key exists yet.
-    pub is_prefix_new: bool,
+    /// Whether the load reads or deletes keys that must exist before it starts.
+    pub needs_fill: bool,
     pub invocation: Arc<Invocation>,
 }
 

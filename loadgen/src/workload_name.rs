@@ -8,17 +8,17 @@ use clap::ValueEnum;
 pub enum WorkloadName {
     /// Write single keys
     Put,
-    /// Read a key, or --range-keys consecutive ones
+    /// Read a key, or --range-keys consecutive ones (first fill --keep)
     Range,
     /// Compare-and-swap: write a key if unchanged since this client last saw it, otherwise read it
     TxnCas,
-    /// Delete single keys
+    /// Delete single keys (first fill, and both with --keep)
     Delete,
     /// Renew leases, one per client
     LeaseKeepalive,
     /// A mix of the above, in the proportions of --mix
     Mix,
-    /// Write each of --keys once, then stop
+    /// Write each of --keys once, then state the memory that cored needs for such keys
     Fill,
     /// Write while --watchers watch all keys (a single one unless --keys is given)
     Watch,
@@ -46,6 +46,12 @@ pub enum WorkloadName {
 }
 
 impl WorkloadName {
+    /// YCSB's workloads run on a filled store, even those that write.
+    pub fn is_ycsb(self) -> bool {
+        use WorkloadName::{YcsbA, YcsbB, YcsbC, YcsbD, YcsbE, YcsbF};
+        matches!(self, YcsbA | YcsbB | YcsbC | YcsbD | YcsbE | YcsbF)
+    }
+
     /// The workload and flags that a preset expands to.
     pub fn preset(self) -> Option<(WorkloadName, String)> {
         let ycsb = |flags: &str| {

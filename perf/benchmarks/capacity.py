@@ -104,6 +104,11 @@ def wait_or_give_up(loadgen, renewals):
                 return latencies
 
 
+def p99_bound(kind):
+    """A run with fewer than 100 requests has no p99, so its maximum must meet the limit."""
+    return kind["response_ms"]["p99"] or kind["response_ms"]["max"]
+
+
 def measure(server, binary, setup, nodes, options):
     interval_s = options.interval
     # The warm-up shifts the window, so that it includes the work of the last compaction.
@@ -140,10 +145,10 @@ def measure(server, binary, setup, nodes, options):
     run = Run(
         nodes=nodes,
         write_p50_ms=kinds["lease"]["response_ms"]["p50"],
-        write_p99_ms=max(kinds[kind]["response_ms"]["p99"] for kind in ("lease", "pod")),
+        write_p99_ms=max(p99_bound(kinds[kind]) for kind in ("lease", "pod")),
         write_max_ms=max(kinds[kind]["response_ms"]["max"] for kind in ("lease", "pod")),
         page_p50_ms=kinds["page"]["response_ms"]["p50"],
-        page_p99_ms=kinds["page"]["response_ms"]["p99"],
+        page_p99_ms=p99_bound(kinds["page"]),
         page_max_ms=kinds["page"]["response_ms"]["max"],
         compactions=kinds["compact"]["ok"],
         failures=sum(result["errors"].values()) + result["unanswered"] + result["watch"]["missed"] + result["watch"]["out_of_order"],

@@ -85,13 +85,14 @@ class Comparison:
         shown = "  ".join(f"{name} {number(value)}" for name, value in figures.items())
         print(f"{len(servers.processes)} × {servers.name:<9}{row:<10}{shown}", flush=True)
         for name, value in figures.items():
-            self.figures.setdefault((len(servers.processes), f"{row} {name}", servers.name), []).append(value)
+            if value is not None:
+                self.figures.setdefault((len(servers.processes), f"{row} {name}", servers.name), []).append(value)
 
     def load(self, row, servers, member, kind, flags, latency_unit_ms=1):
         seconds = self.options.seconds
         result = servers.load(member, f"{kind} {flags} --keys {self.keys} --duration {seconds}s --warmup {seconds / 20}s")
         found = result["kinds"][kind]
-        latencies = {name: found["response_ms"][name] / latency_unit_ms for name in QUANTILES}
+        latencies = {name: ratio(found["response_ms"][name], latency_unit_ms) for name in QUANTILES}
         self.note(row, servers, rate=found["per_s"], cpu=result["cpu"]["server_us_per_op"], **latencies)
 
     def sweep(self, clusters):
@@ -191,7 +192,7 @@ class Comparison:
         rates = sorted({rate for curve in self.curves.values() for rate in curve})
         if not rates:
             return ""
-        lines = {server: [(rate, it["p99"]) for rate, it in self.curves[server].items()] for server in ("cored", "etcd")}
+        lines = {server: [(rate, it["p99"]) for rate, it in self.curves[server].items() if it["p99"]] for server in ("cored", "etcd")}
         svg = log_chart("Put latency with three members, p99 (ms)", "puts per second", lines, 10)
         columns = [(server, quantile) for quantile in QUANTILES for server in self.names]
         rows = []

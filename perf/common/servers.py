@@ -143,7 +143,7 @@ class Servers(Cluster):
                 f"--server-pid={pids}", "--patience=60s", "--quiet", "--json=-"]
 
     def load(self, member, flags, timeout_s=None):
-        """Runs cored-loadgen, and returns its result. Fails if a request has failed or an event is missing."""
+        """Runs cored-loadgen, and returns its result. Fails if a request has failed, an event is missing, or it did nothing."""
         try:
             done = subprocess.run(self.load_command(member, flags), stdout=subprocess.PIPE, timeout=timeout_s)
         except subprocess.TimeoutExpired:
@@ -151,6 +151,7 @@ class Servers(Cluster):
         assert done.returncode in (0, 3), f"{self.name}: {flags}: exit code {done.returncode}"
         result = json.loads(done.stdout)
         assert not result["errors"] and not result["unanswered"], f"{self.name}: {flags}: {result['errors']}"
+        assert not result["invalid"], f"{self.name}: {flags}: {result['invalid']}"
         return result
 
 

@@ -3,14 +3,16 @@
 use std::path::Path;
 use std::process::Command;
 
+use cored_engine::memory::MemoryPlan;
 use serde_json::{Value, json};
 
 use crate::common::auth::{PASSWORD, enable_for_tenants};
 use crate::common::cluster::Cluster;
 use crate::common::dns::nameserver;
-use crate::common::http::{b64, text};
+use crate::common::http::{b64, number, text};
 use crate::common::wait::{TIMEOUT, wait_until};
 use crate::common::{Process, Server, ctl, free_port};
+use crate::standby_faults::metric;
 
 /// Keys of the cluster's other users, with names that the load generator could choose too.
 const FOREIGN_KEYS: [&str; 4] = [
@@ -72,8 +74,8 @@ fn every_load_leaves_the_cluster_as_it_found_it() {
         "put --requests 5 --keys 1 --verify",
         "put --requests 5 --keys 1 --key-prefix app/",
         "put --requests 5 --keys 1 --key-prefix=",
-        "delete --requests 5 --keys 1",
-        "mix --mix put=50,delete=50 --key-space queue --cheap --requests 20",
+        "mix --mix put=50,delete=50 --requests 20 --keys 1",
+        "put --cheap --requests 20",
         // More keys than one deletion removes.
         "fill --keys 5100 --val-size 1",
         "lease-keepalive --requests 5 --clients 3 --lease-ttl 3600",
@@ -145,7 +147,76 @@ fn a_load_that_reaches_the_quota_stops_and_says_how_to_clear_the_alarm() {
         let (status, output) = Process::spawn(&mut loadgen(server.port(), &line)).end();
         assert_eq!(status.code(), Some(code), "{output}");
         assert!(output.contains("space exceeded") && output.contains("alarm disarm"), "{output}");
+        assert!(output.contains("its quota") && !output.contains("memory"), "{output}");
     }
+}
+
+#[test]
+fn a_load_that_fills_the_memory_names_it_and_not_the_quota() {
+    let server =
+        Server::start_with(|command| _ = command.args(["--cores=1", "--memory-limit=67108864"]));
+    // The index gets 8 MiB, and these keys take 40.
+    let line = "fill --keys 10000 --key-size 4000 --fill-txn 10 --keep";
+    let output = ctl::output(&mut loadgen(server.port(), line)).expect_err("the memory is full");
+    assert!(output.contains("memory is full") && !output.contains("quota"), "{output}");
+    let written = output.lines().find_map(|line| line.strip_prefix("fill: keys"));
+    let written = written.and_then(|cells| cells.split_whitespace().next()?.parse().ok());
+    let all = json!({"key": b64("\0"), "range_end": b64("\0"), "count_only": true});
+    assert_eq!(written, Some(number(&server.call("/v3/kv/range", &all).1["count"])), "{output}");
+}
+
+/// Fills a new member with a sample of keys. Returns the memory limit in bytes that the load
+/// generator states for ten million of them, and the one that follows from the member's index.
+fn stated_and_needed_bytes(key_bytes: u32, value_bytes: u32) -> (f64, f64) {
+    let server = Server::start();
+    let line =
+        format!("fill --keys 2000 --key-size {key_bytes} --val-size {value_bytes} --keep --json -");
+    let result: Value =
+        serde_json::from_str(&run(&mut loadgen(server.port(), &line))).expect("JSON");
+    let stated_mib = result["sizing"]["memory_limit_mib"].as_f64().expect("a memory limit");
+    // Only a checkpoint puts the keys into the index.
+    assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
+    let stored_bytes = || metric(&server, "cored_memory_stored_bytes ");
+    wait_until("the index is measured", || stored_bytes() >= f64::from(2000 * key_bytes));
+    let needed_bytes = MemoryPlan::limit_for(stored_bytes() as u64 * (10_000_000 / 2000));
+    (stated_mib * f64::from(1 << 20), needed_bytes as f64)
+}
+
+/// A limit must suffice, and must not waste more than a twentieth.
+#[track_caller]
+fn assert_fits(limit_bytes: f64, needed_bytes: f64, what: &str) {
+    let is_fitting = (needed_bytes..1.05 * needed_bytes).contains(&limit_bytes);
+    assert!(is_fitting, "{what}: {limit_bytes} bytes are stated, and {needed_bytes} needed");
+}
+
+#[test]
+fn the_sizing_rule_matches_a_member() {
+    for (key_bytes, value_bytes) in [(31, 0), (50, 128), (50, 129), (1000, 5000)] {
+        let (stated_bytes, needed_bytes) = stated_and_needed_bytes(key_bytes, value_bytes);
+        assert_fits(stated_bytes, needed_bytes, &format!("{key_bytes} + {value_bytes} bytes"));
+    }
+}
+
+#[test]
+fn the_sizing_example_of_the_manual_matches_a_member() {
+    let manual = include_str!("../../docs/operations/disk.md");
+    let (_, example) = manual.split_once("Ten million keys of 50 bytes").expect("the example");
+    for value_bytes in [100, 256] {
+        let row = example.lines().find(|row| row.starts_with(&format!("| {value_bytes} bytes")));
+        let cell = row.and_then(|row| row.strip_suffix(" GB |")?.rsplit(' ').next());
+        let limit_gb: f64 = cell.and_then(|cell| cell.parse().ok()).expect("a limit in GB");
+        let (_, needed_bytes) = stated_and_needed_bytes(50, value_bytes);
+        assert_fits(limit_gb * 1e9, needed_bytes, &format!("values of {value_bytes} bytes"));
+    }
+}
+
+#[test]
+fn a_sweep_with_too_few_samples_fails() {
+    let server = Server::start();
+    let line = "put --sweep --rate 3 --duration 1s --warmup 0s --slo 1h";
+    let (status, output) = Process::spawn(&mut loadgen(server.port(), line)).end();
+    assert_eq!(status.code(), Some(3), "{output}");
+    assert!(output.contains("too few samples") && !output.contains("up to"), "{output}");
 }
 
 #[test]
@@ -162,18 +233,35 @@ fn kept_keys_are_found_by_later_runs() {
 }
 
 #[test]
-fn a_load_without_keep_says_that_it_neither_leaves_keys_nor_finds_any() {
+fn a_load_that_needs_a_fill_does_not_start_without_one() {
     let server = Server::start();
-    let run = |line| run(&mut loadgen(server.port(), line));
-    let output = run("fill --keys 2");
-    assert!(output.contains("removed 2 keys") && output.contains("--keep keeps them"), "{output}");
-    let hint = "pass --keep to both";
-    assert!(run("range --keys 2 --requests 5").contains(hint));
-    assert!(!run("fill --keys 2 --keep").contains("removed"));
-    assert!(run("ycsb-a --keys 2 --requests 50").contains(hint));
-    assert!(run("delete --keys 2 --requests 5").contains(hint));
-    assert!(!run("ycsb-a --keys 2 --requests 50 --keep").contains(hint));
-    assert!(!run("put --keys 2 --requests 5").contains(hint));
+    let run = |line: &str| run(&mut loadgen(server.port(), line));
+    let assert_rejected = |line: &str| {
+        let line = format!("{line} --requests 2");
+        let (status, output) = Process::spawn(&mut loadgen(server.port(), &line)).end();
+        assert_eq!(status.code(), Some(1), "{line}: {output}");
+        assert!(output.contains("needs a fill") && !output.contains("p99"), "{line}: {output}");
+    };
+    let output = run("fill --keys 100");
+    assert!(output.contains("removed 100 keys") && output.contains("--keep keeps"), "{output}");
+    let loads = [
+        "range",
+        "range --cheap",
+        "ycsb-a",
+        "ycsb-e",
+        "delete --key-space sequential",
+        "mix --mix put=50,delete=50 --key-space queue:2",
+    ];
+    for load in loads {
+        assert_rejected(&format!("{load} --keys 100 --keep"));
+    }
+    assert!(!run("fill --keys 100 --keep").contains("removed"));
+    for other_keys in ["ycsb-a --keys 100", "range --keys 1000", "range --keys 100 --key-size 21"] {
+        assert_rejected(other_keys);
+    }
+    for load in loads {
+        run(&format!("{load} --keys 100 --keep --requests 2"));
+    }
 }
 
 #[test]
@@ -225,10 +313,10 @@ fn the_report_names_the_server_its_release_and_its_members() {
     let cluster = Cluster::start();
     let port = cluster.ports()[0];
     let release = env!("CARGO_PKG_VERSION");
-    let table = run(&mut loadgen(port, "range --serializable --requests 1"));
+    let table = run(&mut loadgen(port, "put --requests 1"));
     let expected = format!("server: cored {release} at 127.0.0.1:{port}; 3 members: ");
     assert!(table.starts_with(&expected), "{table}");
-    let json = run(&mut loadgen(port, "range --serializable --requests 1 --json -"));
+    let json = run(&mut loadgen(port, "put --requests 1 --keep --json -"));
     let json: Value = serde_json::from_str(&json).expect("JSON");
     let endpoint = &json["server"]["endpoints"][0];
     assert_eq!((&endpoint["name"], &endpoint["release"]), (&json!("cored"), &json!(release)));

@@ -18,7 +18,9 @@ use crate::keyspace::{KeyDistribution, KeyNames, KeyPicker};
 use crate::kubernetes::{ClusterPlan, RATE_PER_OBJECT};
 use crate::run::Job;
 use crate::schedule::Arrivals;
+use crate::sweep::SAMPLES_PLANNED;
 use crate::tag::TAG_BYTES;
+use crate::usage::Usage;
 use crate::watch::WatchPlan;
 use crate::worker::{Pacing, Plan};
 use crate::workload::{Kind, Mix, Settings, Tag};
@@ -32,10 +34,10 @@ use crate::workload_name::WorkloadName;
 /// Ctrl-C. The history of its writes counts against the server's quota until the next compaction,
 /// so it stops once half of the free space is used up, if the server tells its quota.
 ///
-/// Exit codes: 0 success; 1 the load could not run, the quota stopped it, or keys may be left; 2
-/// invalid command line; 3 requests failed or timed out, --rate was not reached, or --sweep found
-/// no rate; 4 an acknowledged write was lost, changed or out of order, or a watcher missed an
-/// event; 130 a signal stopped the load.
+/// Exit codes: 0 success; 1 the load could not run, needs a fill, or ran out of space, or keys may
+/// be left; 2 invalid command line; 3 requests failed, timed out or did nothing, --rate was not
+/// reached, or --sweep found no rate; 4 an acknowledged write was lost, changed or out of order, or
+/// a watcher missed an event; 130 a signal stopped the load.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cored-loadgen", version, args_override_self = true)]
 pub struct Args {
@@ -153,6 +155,10 @@ pub struct Args {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub fill_txn: u64,
 
+    /// After a fill, state the memory limit that cored needs for this many such keys
+    #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub plan_keys: u64,
+
     /// Lease TTL, in seconds or as a duration; raised if --rate is too low to renew the leases in time
     #[arg(long, default_value_t = 60, value_parser = cored_config::go::parse_ttl)]
     pub lease_ttl: i64,
@@ -184,7 +190,7 @@ pub struct Args {
     pub verify: bool,
 
     /// Find the highest rate at which p99 stays below --slo: doubles from --rate (or 1000), then
-    /// bisects to within 5 %
+    /// bisects to within 5 %. It fails if a run has fewer than 1,000 requests
     #[arg(long, conflicts_with_all = ["requests", "verify", "hlog"])]
     pub sweep: bool,
 
@@ -223,6 +229,10 @@ pub struct Args {
     #[arg(skip)]
     pub command: String,
 
+    /// Whether `workload` is the expansion of a YCSB preset.
+    #[arg(skip)]
+    is_ycsb: bool,
+
     #[arg(skip)]
     pub invocation: Arc<Invocation>,
 }
@@ -236,7 +246,8 @@ impl Args {
             // The last occurrence of a flag wins, so the user's flags go after the preset's.
             let own = words.iter().skip(1).map(String::as_str);
             let all = ["cored-loadgen"].into_iter().chain(flags.split_whitespace()).chain(own);
-            args = Args { workload, ..Args::try_parse_from(all)? };
+            let is_ycsb = args.workload.is_ycsb();
+            args = Args { workload, is_ycsb, ..Args::try_parse_from(all)? };
         }
         args.command = shown(words);
         Ok(args)
@@ -247,7 +258,8 @@ impl Args {
     /// times --slo, so that a server that is overloaded by 5 % falls behind by --slo.
     pub fn step(&self, rate_per_s: u64) -> Args {
         let rate_per_s = rate_per_s as f64;
-        let enough_s = (2_000.0 / rate_per_s).clamp(5.0, 120.0).max(20.0 * self.slo.as_secs_f64());
+        let enough_s =
+            (SAMPLES_PLANNED / rate_per_s).clamp(5.0, 120.0).max(20.0 * self.slo.as_secs_f64());
         Args {
             rate: Some(rate_per_s),
             duration: self.duration.or(Some(Duration::from_secs_f64(enough_s))),
@@ -312,14 +324,23 @@ impl Args {
             verify: self.verify,
             is_cheap: self.cheap,
             lease_ttl_s: self.lease_ttl.max(lease_ttl_for(self.rate, clients, &settings.mix)),
+            needs_fill: self.needs_fill(&settings.mix),
             settings,
             prefix: self.prefix(),
-            is_prefix_new: self.own_prefix().is_some(),
             invocation: Arc::clone(&self.invocation),
         };
         let watch =
             (self.workload == WorkloadName::Watch).then(|| Arc::new(self.watch_plan(&plan)));
-        Ok(Job { plan: Arc::new(plan), watch, cluster, server_pids: self.server_pid.clone() })
+        let server_pids = self.server_pid.clone();
+        Ok(Job { plan: Arc::new(plan), watch, cluster, server_pids, plan_keys: self.plan_keys })
+    }
+
+    /// An ordinary mix that writes may create its keys during the warm-up, so it is judged by its
+    /// responses. `--cheap` does not decode those.
+    fn needs_fill(&self, mix: &Mix) -> bool {
+        let is_queue = matches!(self.key_space, KeyDistribution::Queue { .. });
+        (mix.has(Kind::Range) || mix.has(Kind::Delete))
+            && (!mix.creates_keys() || self.is_ycsb || is_queue || self.cheap)
     }
 
     fn keys(&self) -> u64 {
@@ -385,6 +406,9 @@ impl Args {
             && (self.verify || !self.sends_only(&[Kind::Put, Kind::Delete]))
         {
             return Err("a queue is for put and delete, without --verify".to_owned());
+        }
+        if let Some(pid) = self.server_pid.iter().find(|pid| Usage::read(&[**pid]).is_err()) {
+            return Err(format!("--server-pid: cannot read the CPU time of process {pid}"));
         }
         if self.range_keys > self.keys() {
             return Err("--range-keys is more than --keys".to_owned());
@@ -479,7 +503,7 @@ impl Args {
             credentials: settings.credentials.clone(),
             token: settings.token.clone(),
             call_timeout: if has_deadline { Some(self.call_timeout) } else { None },
-            stops_at_quota: !self.keep,
+            stops_without_space: !self.keep,
             invocation: Arc::clone(&self.invocation),
         })
     }

@@ -114,6 +114,7 @@ fn invalid_arguments_are_rejected() {
         "k8s-cluster --keys 10",
         "k8s-cluster --verify",
         "put --sweep --requests 5",
+        "put --server-pid 4000000000",
         "get",
     ] {
         assert!(job(line).is_err(), "{line}");

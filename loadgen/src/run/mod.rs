@@ -20,6 +20,7 @@ use crate::record::{KindRecord, Record, ThreadStats};
 use crate::usage::{Usage, UsageDelta, resident_kib};
 use crate::watch::{Goal, WatchCounts, WatchPlan, WatcherThread};
 use crate::worker::{ClientThread, Outcome, Plan};
+use crate::workload::Kind;
 
 /// The delay between the start signal and the first request, so that every thread receives the
 /// signal in time.
@@ -38,6 +39,8 @@ pub struct Job {
     pub cluster: Option<ClusterPlan>,
     /// Local servers whose CPU time and memory are reported.
     pub server_pids: Vec<u32>,
+    /// The number of keys for which the report of a fill states the memory limit.
+    pub plan_keys: u64,
 }
 
 impl Job {
@@ -48,6 +51,10 @@ impl Job {
         }
         let kinds = self.plan.settings.mix.kinds().map(|kind| kind.name());
         kinds.chain(self.watch.iter().map(|_| "event")).collect()
+    }
+
+    pub fn is_fill(&self) -> bool {
+        self.plan.settings.mix.has(Kind::Fill)
     }
 
     /// The figures that summarize a record: those of the events for the `watch` workload, otherwise
@@ -92,6 +99,8 @@ pub struct Progress<'a> {
     pub warming_up: bool,
     /// Successful requests in the interval, warm-up included.
     pub responded: u64,
+    /// Whether the load is a fill, whose rate counts keys.
+    pub is_fill: bool,
     /// Everything recorded in the interval.
     pub record: &'a Record,
 }
@@ -105,14 +114,25 @@ pub struct Measurements {
     pub window: Duration,
     /// The window's time series.
     pub history: History,
-    /// The longest time between two successful requests of one thread.
-    pub longest_stop: Duration,
+    /// The longest time in which one thread had no successful request, from its first one on.
+    pub longest_stop: Option<Duration>,
     /// CPU time used in the window; `None` if a server exited early.
     pub spent: Option<UsageDelta>,
     /// Each server's final and peak resident memory, in KiB.
     pub resident_kib: Vec<Option<(u64, u64)>>,
     pub outcome: Outcome,
     pub tally: Option<WatchCounts>,
+}
+
+impl Measurements {
+    /// Whether an open loop fell behind its rate, leaving more than 1 % of the due requests unsent.
+    /// The tolerance covers requests that become due just before the end.
+    pub fn is_behind(&self, job: &Job) -> bool {
+        let requests = job.requests(&self.record);
+        let sent = requests.ok + requests.failed;
+        let unsent = self.outcome.unsent;
+        unsent > 0 && unsent * 100 > sent + unsent
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -224,9 +244,11 @@ struct Coordinator<'a> {
     /// CPU times at the last report; `None` if a server had exited.
     usage: Option<Usage>,
     responded: u64,
+    is_opened: bool,
     opened: Option<Usage>,
     closed: Option<Usage>,
     closed_at: Option<Instant>,
+    writers_done_at: Option<Instant>,
 }
 
 impl<'a> Coordinator<'a> {
@@ -251,9 +273,11 @@ impl<'a> Coordinator<'a> {
             reported_at: load_start,
             usage: Usage::read(&job.server_pids).ok(),
             responded: 0,
+            is_opened: false,
             opened: None,
             closed: None,
             closed_at: None,
+            writers_done_at: None,
         }
     }
 
@@ -315,9 +339,9 @@ impl<'a> Coordinator<'a> {
         self.report(report).map_err(write_error)?;
         let closed_at = self.closed_at.unwrap_or_else(Instant::now);
         let spent = self.opened.zip(self.closed).map(|(a, b)| UsageDelta::between(&a, &b));
-        let longest_stop = self.stats.iter().map(|stats| stats.longest_stop()).max();
+        let end = self.writers_done_at.unwrap_or(closed_at).min(self.timeline.window_end);
         Ok(Measurements {
-            longest_stop: longest_stop.unwrap_or_default(),
+            longest_stop: self.stats.iter().filter_map(|stats| stats.longest_stop(end)).max(),
             record: self.total,
             begun,
             history: self.history,
@@ -332,7 +356,7 @@ impl<'a> Coordinator<'a> {
     /// Time until the next report or phase change.
     fn until_next(&self) -> Duration {
         let mut next = self.reported_at + INTERVAL;
-        if self.opened.is_none() {
+        if !self.is_opened {
             next = next.min(self.timeline.window_start);
         }
         if self.closed_at.is_none() {
@@ -343,7 +367,8 @@ impl<'a> Coordinator<'a> {
 
     fn read_clocks(&mut self) {
         let now = Instant::now();
-        if self.opened.is_none() && now >= self.timeline.window_start {
+        if !self.is_opened && now >= self.timeline.window_start {
+            self.is_opened = true;
             self.opened = Usage::read(&self.job.server_pids).ok();
         }
         // With watchers, the measurement continues past the window: events still arrive after the
@@ -361,6 +386,7 @@ impl<'a> Coordinator<'a> {
     }
 
     fn on_writers_done(&mut self) {
+        self.writers_done_at = Some(Instant::now());
         if self.job.watch.is_none() {
             self.close();
         }
@@ -395,6 +421,7 @@ impl<'a> Coordinator<'a> {
             interval: now.saturating_duration_since(self.reported_at),
             warming_up: now < self.timeline.window_start,
             responded: responded - self.responded,
+            is_fill: self.job.is_fill(),
             record: &fresh,
         })?;
         self.total.add(&fresh);

@@ -8,7 +8,9 @@ use crate::readback::{ReadBackPlan, read_back};
 use crate::report::Report;
 use crate::server::Server;
 use crate::sweep::Sweep;
+use crate::tag::TAG_BYTES;
 use crate::verify::Verdict;
+use crate::worker::Pacing;
 use crate::workload::Tag;
 use clap::Parser;
 use cored_net::testing::wait::{TIMEOUT, wait_for};
@@ -36,7 +38,17 @@ impl Run {
 
 /// Runs a command line against a server with `faults`.
 fn drive(faults: Faults, line: &str) -> Run {
-    let server = Fake::start(faults);
+    drive_on(&Fake::start(faults), line)
+}
+
+/// Runs a command line after a fill of `keys` keys.
+fn drive_filled(keys: u64, line: &str) -> Run {
+    let server = Fake::start(Faults::default());
+    drive_on(&server, &format!("fill --keys {keys} --keep"));
+    drive_on(&server, &format!("{line} --keep"))
+}
+
+fn drive_on(server: &Fake, line: &str) -> Run {
     let endpoint = server.address.to_string();
     let words = ["cored-loadgen", "--endpoints", &endpoint].into_iter().chain(line.split(' '));
     let mut args = Args::parse_from(words);
@@ -65,7 +77,7 @@ fn check(job: &Job, measured: &Measurements) -> Verdict {
         target: &job.plan.target,
         names: &settings.names,
         value_len_bytes: settings.value_len_bytes,
-        tagged: settings.tag == Tag::Number,
+        tagged: settings.tag == Tag::Number && settings.value_len_bytes >= TAG_BYTES,
         timeout: Duration::ZERO,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -77,7 +89,7 @@ fn a_correct_server_passes_every_workload() {
     for (line, count) in [
         ("put --requests 500 --clients 20 --conns 4 --threads 2 --keys 50 --verify", 500),
         ("txn-cas --requests 300 --clients 5 --keys 3 --verify", 300),
-        ("delete --requests 100 --clients 5 --keys 10 --verify", 100),
+        ("delete --requests 100 --clients 5 --keys 100 --key-space sequential --verify", 100),
         (
             "mix --mix put=40,range=20,txn-cas=20,delete=20 --requests 500 --clients 9 --keys 20 --verify",
             500,
@@ -90,7 +102,7 @@ fn a_correct_server_passes_every_workload() {
         ("lease-keepalive --requests 200 --clients 7 --conns 2", 200),
         ("put --requests 100 --rate 2000 --clients 3 --arrivals poisson --verify", 100),
     ] {
-        let run = drive(Faults::default(), line);
+        let run = drive_filled(100, line);
         let total = run.measured.record.total();
         assert_eq!((total.ok, total.failed), (count, 0), "{line}");
         assert_eq!(total.response.len(), count, "{line}");
@@ -105,6 +117,56 @@ fn a_fill_writes_all_keys_and_reads_all_back() {
     assert_eq!(run.measured.record.total().ok, 24);
     assert_eq!(run.verdict.as_ref().map(|verdict| verdict.keys), Some(2345));
     assert_eq!(run.report().exit_code(), 0);
+    assert_eq!(run.report().json()["kinds"]["fill"]["keys"], 2345);
+    assert_eq!(row(&run, "fill: keys")[0], "2345");
+}
+
+/// The cells of the table's row with this title.
+fn row(run: &Run, title: &str) -> Vec<String> {
+    let table = run.report().table();
+    let cells = table.lines().find_map(|line| line.strip_prefix(title)?.strip_prefix(' '));
+    cells.expect(&table).split_whitespace().map(str::to_owned).collect()
+}
+
+#[test]
+fn figures_from_too_few_samples_are_omitted() {
+    let run = drive(Faults::default(), "put --requests 99");
+    let is_known: Vec<bool> = row(&run, "put")[3..].iter().map(|cell| cell != "-").collect();
+    assert_eq!(is_known, [true, true, false, false, true]);
+    let json = run.report().json();
+    let latencies = &json["kinds"]["put"]["response_ms"];
+    assert!(latencies["p90"].is_number() && latencies["p99"].is_null(), "{latencies}");
+    assert!(json["cpu"]["server_us_per_op"].is_null(), "no server was named");
+}
+
+#[test]
+fn a_run_whose_requests_did_nothing_is_invalid() {
+    for (line, reason) in [
+        ("range --requests 50 --keys 100 --key-space sequential", "40 of 50 range requests"),
+        ("delete --requests 50 --keys 10", "delete requests found no key"),
+        ("delete --requests 50 --keys 10 --cheap", "40 of 50 delete requests"),
+        ("mix --mix put=10,range=90 --requests 50", "range requests found no key"),
+        ("txn-cas --requests 10 --keys 10 --key-space sequential", "all 10 compares failed"),
+        ("put --duration 0s --warmup 0s --verify", "nothing was verified"),
+        ("watch --duration 0s --warmup 0s --watchers 1", "no request succeeded"),
+    ] {
+        let run = drive_filled(10, line);
+        let table = run.report().table();
+        assert!(table.contains(reason) && !table.contains("0 lost"), "{line}: {table}");
+        assert_eq!(run.report().exit_code(), 3, "{line}");
+    }
+}
+
+#[test]
+fn verification_claims_only_what_it_has_compared() {
+    let all_rejected = Faults { reject_puts: 1, ..Faults::default() };
+    let json = drive(all_rejected, "put --requests 5 --verify").report().json();
+    assert_eq!(json["verify"]["keys"], 0);
+    assert_eq!(json["verify"]["good"], false);
+    assert!(json["kinds"]["put"]["response_ms"]["max"].is_null());
+    assert!(json["cpu"]["own_us_per_op"].is_null());
+    let table = drive(Faults::default(), "put --requests 5 --val-size 8 --verify").report().table();
+    assert!(table.contains("values not compared") && !table.contains("0 wrong"), "{table}");
 }
 
 #[test]
@@ -223,7 +285,7 @@ fn the_json_contains_the_fields_that_scripts_use() {
     assert_eq!(json["kinds"]["put"]["ok"], 100);
     assert_eq!(json["verify"]["good"], true);
     for path in
-        ["/kinds/put/per_s", "/kinds/put/response_ms/p999", "/cpu/own_us_per_op", "/window_s"]
+        ["/kinds/put/per_s", "/kinds/put/response_ms/p99", "/cpu/own_us_per_op", "/window_s"]
     {
         assert!(json.pointer(path).is_some_and(serde_json::Value::is_number), "{path}: {json:#}");
     }
@@ -252,33 +314,39 @@ fn the_html_page_embeds_the_json_result() {
     }
 }
 
+/// Runs the first step of a sweep. Returns whether its rate has held, and the sweep.
+fn first_step(faults: Faults, line: &str) -> (Option<bool>, Sweep) {
+    let run = drive(faults, &format!("{line} --warmup 0s"));
+    let Pacing::Open { rate_per_s, .. } = run.job.plan.pacing else { panic!("{line}") };
+    let mut sweep = Sweep::new(Duration::from_secs(1), Some(rate_per_s), None);
+    let step = sweep.add(rate_per_s as u64, &run.job, &run.measured, run.report().has_failures());
+    (step.map(|step| step.holds), sweep)
+}
+
 /// The tests of [`Sweep`] cover the search between such rates.
 #[test]
 fn a_sweep_tells_a_rate_below_a_servers_limit_from_one_above() {
-    let server = Fake::start(Faults { puts_per_s: 200, ..Faults::default() });
-    let endpoint = server.address.to_string();
-    let line = "put --sweep --slo 200ms --duration 500ms --warmup 0s --endpoints";
-    let words = ["cored-loadgen"].into_iter().chain(line.split(' ')).chain([&*endpoint]);
-    let args = Args::parse_from(words);
-    let holds = |rate_per_s| {
-        let job = args.step(rate_per_s).job(&args.client().unwrap()).unwrap();
-        let measured = run(&job, &mut |_| Ok(())).unwrap();
-        let server = &Server::without_members();
-        let report = Report {
-            server,
-            job: &job,
-            measured: &measured,
-            verdict: None,
-            sweep: None,
-            command: "",
-        };
-        Sweep::new(args.slo, args.rate)
-            .add(rate_per_s, &job, &measured, report.has_failures())
-            .holds
-    };
-    wait_for("half the limit holds", || holds(100).then_some(()));
-    // Three times the limit builds up a delay of more than 200 ms.
-    assert!(!holds(600));
+    let faults = Faults { puts_per_s: 1000, ..Faults::default() };
+    let holds = |flags| first_step(faults, &format!("put {flags}")).0;
+    wait_for("half the limit holds", || holds("--rate 500 --duration 2100ms").filter(|it| *it));
+    // Every request is sent in time, but the server's queue grows to more than a second.
+    assert_eq!(holds("--rate 3000 --duration 1s --clients 3000"), Some(false));
+    // No request waits for a second, but most are never sent.
+    assert_eq!(holds("--rate 10000 --duration 200ms --clients 10"), Some(false));
+}
+
+#[test]
+fn a_sweep_fails_without_enough_samples() {
+    for (line, reason) in [
+        ("put --rate 30 --duration 300ms", "too few samples"),
+        // There are thousands of events, but only of nine writes.
+        ("watch --rate 30 --duration 300ms --watchers 500", "too few samples"),
+        ("range --rate 2000 --requests 1000", "found no key"),
+    ] {
+        let (holds, sweep) = first_step(Faults::default(), line);
+        assert_eq!((holds, sweep.next_rate(), sweep.result()), (None, None, None), "{line}");
+        assert!(sweep.conclusion().contains(reason), "{line}: {}", sweep.conclusion());
+    }
 }
 
 #[test]

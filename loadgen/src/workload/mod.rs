@@ -74,6 +74,14 @@ impl Mix {
         self.0.iter().map(|&(kind, _)| kind)
     }
 
+    pub fn has(&self, kind: Kind) -> bool {
+        self.kinds().any(|other| other == kind)
+    }
+
+    pub fn creates_keys(&self) -> bool {
+        self.kinds().any(|kind| matches!(kind, Kind::Put | Kind::TxnCas | Kind::Fill))
+    }
+
     /// The share of a kind, from 0 to 1.
     pub fn share(&self, kind: Kind) -> f64 {
         self.0.iter().filter(|(other, _)| *other == kind).map(|(_, percent)| percent / 100.0).sum()
@@ -189,7 +197,10 @@ pub enum Write {
 pub struct ResponseSummary {
     /// The revision of the write, if it happened.
     pub written_at: Option<i64>,
+    /// The keys that were returned or deleted, or that a fill has written.
     pub keys: u64,
+    /// Whether a range or a deletion found no key.
+    pub is_miss: bool,
     /// Whether a compare failed or the lease has expired.
     pub compare_failed: bool,
 }
@@ -307,11 +318,17 @@ impl Workload {
             }
             Rpc::Watch | Rpc::LeaseGrant | Rpc::Compact | Rpc::Authenticate => {}
         }
+        result.is_miss = matches!(operation.rpc, Rpc::Range | Rpc::DeleteRange) && result.keys == 0;
+        if let Write::Value { keys, .. } = operation.write
+            && self.settings.mix.has(Kind::Fill)
+        {
+            result.keys = keys;
+        }
         Ok(result)
     }
 
     fn remember(&mut self, key: u64, revision: i64) {
-        if self.settings.mix.kinds().any(|kind| kind == Kind::TxnCas) {
+        if self.settings.mix.has(Kind::TxnCas) {
             self.seen.insert(key, revision);
         }
     }
