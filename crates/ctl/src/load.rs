@@ -9,6 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 use cored_config::escape;
 use cored_os::timestamp;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
 
 use crate::endpoint::endpoints;
@@ -37,8 +38,7 @@ pub struct Hot {
 impl Hot {
     pub async fn run(self, context: Context) -> Outcome {
         let prefix = kv::bytes(&self.prefix);
-        let prefix: String = prefix.iter().map(|byte| format!("%{byte:02x}")).collect();
-        let path = format!("/debug/hot?prefix={prefix}");
+        let path = format!("/debug/hot?prefix={}", percent_encode(&prefix, NON_ALPHANUMERIC));
         let pages = pages(&context, self.cluster, &path).await?;
         let mut found = json!({});
         for kind in ["ranges", "keys"] {

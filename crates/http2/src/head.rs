@@ -215,24 +215,21 @@ fn check_regular(name: &[u8], value: &[u8]) -> Result<(), MalformedHead> {
 }
 
 /// Decodes the percent escapes in a path or another header value. Invalid ones stay as they are.
-pub fn percent_decoded(mut text: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    while let Some(&byte) = text.split_off_first() {
-        let hex = if byte == b'%' { text.get(..2) } else { None };
-        match hex.and_then(|hex| u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok()) {
-            Some(decoded) => {
-                bytes.push(decoded);
-                text = &text[2..];
-            }
-            None => bytes.push(byte),
-        }
-    }
-    bytes
+pub fn percent_decoded(text: &[u8]) -> Vec<u8> {
+    percent_encoding::percent_decode(text).collect()
 }
 
 impl fmt::Debug for Head {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = String::from_utf8_lossy;
         f.debug_map().entries(self.iter().map(|(name, value)| (text(name), text(value)))).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_escape_needs_two_hexadecimal_digits() {
+        assert_eq!(super::percent_decoded(b"%41%+1%4"), b"A%+1%4");
     }
 }

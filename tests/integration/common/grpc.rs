@@ -248,22 +248,7 @@ impl Reply {
             self.code = code.parse().expect("grpc-status is a number");
         }
         if let Some(text) = read("grpc-message") {
-            self.text = percent_decoded(&text);
+            self.text = percent_encoding::percent_decode_str(&text).decode_utf8_lossy().into();
         }
     }
-}
-
-fn percent_decoded(text: &str) -> String {
-    let mut bytes = text.bytes();
-    let mut out = Vec::new();
-    while let Some(byte) = bytes.next() {
-        if byte == b'%' {
-            let hex = [bytes.next().unwrap_or(b'0'), bytes.next().unwrap_or(b'0')];
-            let hex = std::str::from_utf8(&hex).expect("two digits");
-            out.push(u8::from_str_radix(hex, 16).expect("two digits"));
-        } else {
-            out.push(byte);
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
