@@ -2,6 +2,7 @@
 
 use cored_store::mvcc::{Value, VersionRef};
 use cored_store::types::{LeaseId, Revision};
+use prost::encoding::{DecodeContext, WireType, skip_field};
 
 /// Tag of the key, which is the first field.
 const KEY: u64 = 0x0a;
@@ -32,7 +33,10 @@ pub fn decode(mut message: &[u8]) -> Option<VersionRef<'_>> {
             0x2a => found.value = Value::Loaded(take_bytes(&mut message)?),
             0x30 => found.lease = LeaseId(take_varint(&mut message)? as i64),
             // Unknown fields from a later release.
-            tag if tag >> 3 > 6 => skip(tag & 7, &mut message)?,
+            tag if tag >> 3 > 6 => {
+                let kind = WireType::try_from(tag & 7).ok()?;
+                skip_field(kind, (tag >> 3) as u32, &mut message, DecodeContext::default()).ok()?;
+            }
             _ => return None,
         }
     }
@@ -47,14 +51,4 @@ fn take_varint(message: &mut &[u8]) -> Option<u64> {
 pub fn take_bytes<'a>(message: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::try_from(take_varint(message)?).ok()?;
     message.split_off(..len)
-}
-
-fn skip(wire_type: u64, message: &mut &[u8]) -> Option<()> {
-    match wire_type {
-        0 => take_varint(message).map(drop),
-        1 => message.split_off(..8).map(drop),
-        2 => take_bytes(message).map(drop),
-        5 => message.split_off(..4).map(drop),
-        _ => None,
-    }
 }
