@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::client::CallError;
 use crate::workload::ResponseSummary;
@@ -216,8 +216,7 @@ impl ThreadStats {
 
     /// The measurements since the coordinator last collected them.
     pub fn record(&self) -> MutexGuard<'_, Record> {
-        // If a thread has panicked, the run fails anyway, and the numbers are still consistent.
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        self.record.lock()
     }
 
     /// Successful requests so far, warm-up included.
@@ -251,7 +250,7 @@ impl ThreadStats {
         match reply {
             Ok(reply) => {
                 self.record().succeeded(kind, response_ns, service_ns, &reply);
-                self.stops().note_success(Instant::now());
+                self.stops.lock().note_success(Instant::now());
             }
             Err(error) => self.record().failed(kind, &error.to_string()),
         }
@@ -259,11 +258,7 @@ impl ThreadStats {
 
     /// The longest time from a successful request after the warm-up to the next one, or to `end`.
     pub fn longest_stop(&self, end: Instant) -> Option<Duration> {
-        self.stops().longest_until(end)
-    }
-
-    fn stops(&self) -> MutexGuard<'_, Stops> {
-        self.stops.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stops.lock().longest_until(end)
     }
 
     /// The highest revision of a write so far, or 0.

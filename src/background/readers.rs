@@ -4,8 +4,8 @@
 //! which belongs on a core. The engine limits the reads in flight, and so the number of threads.
 //! They are started on demand, so a store that fits in the cache has none.
 
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Instant;
 
@@ -14,6 +14,7 @@ use cored_engine::{Input, ValueReadId};
 use cored_metrics::CoreMetrics;
 use cored_store::mvcc::checkpoint::ReadError;
 use cored_store::mvcc::{HeldValues, ValueRead};
+use parking_lot::Mutex;
 
 use super::priority::yield_to_cores;
 use crate::memory::allocator;
@@ -88,7 +89,7 @@ impl Readers {
         let jobs = Arc::clone(&self.job_receiver);
         let done = self.completion_sender.clone();
         let wake = Arc::clone(&self.wake);
-        let next = move || jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        let next = move || jobs.lock().recv();
         let work = move || {
             yield_to_cores();
             while let Ok(Job { id, requested, read }) = next() {

@@ -7,9 +7,9 @@
 //! gracefully and restarts.
 
 use std::io::{self, Write as _};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ use cored_peer::{CheckpointClient, Links, Route};
 use cored_store::mvcc;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
+use parking_lot::Mutex;
 
 use super::cache::Warming;
 use super::priority::enter_background;
@@ -150,7 +151,7 @@ impl Background {
 
     /// Queues a checkpoint fetch, unless one is already in progress.
     fn start_copy(&self, purpose: Purpose, member: u64, links: &Links) {
-        let mut senders = self.senders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut senders = self.senders.lock();
         if let Some(member) = senders.offer(member, self.copying.swap(true, Relaxed)) {
             self.push(Job::Copy(purpose, links.route(member)));
         }

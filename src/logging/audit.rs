@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime};
 
 use cored_api::admission::audit::{AuditLog, Priority};
 use cored_conditions::{Finding, Kind, of_member};
 use cored_config::{Config, Rotation, escape};
 use cored_store::tenants::Meter;
+use parking_lot::Mutex;
 
 use super::output::{self, Output, append_to};
 use super::rotation::RotatingFile;
@@ -90,7 +91,7 @@ pub fn open(config: &Config) -> io::Result<Option<Arc<AuditLog>>> {
     let write = move |line: &str, priority, owner: Option<&Arc<str>>| {
         let line = escape::json(line);
         let now_ns = started.elapsed().as_nanos() as u64;
-        let mut rates = rates.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rates = rates.lock();
         if rates.admit(line.len(), priority, owner, now_ns) {
             output.add(&line, priority == Priority::Admin)
         } else {

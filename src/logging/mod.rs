@@ -23,11 +23,12 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::panic::Location;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use cored_config::{LogConfig, LogFormat, Rotation, escape};
+use parking_lot::{Condvar, Mutex};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
@@ -153,12 +154,12 @@ impl Log {
     }
 
     fn add(&self, line: Line) {
-        let mut repeats = self.repeats();
+        let mut repeats = self.repeats.lock();
         let line = repeats.pass(line, self.now_ms());
         drop(repeats);
         match line {
             Some(line) => self.write(&line),
-            None => self.has_held.notify_one(),
+            None => _ = self.has_held.notify_one(),
         }
     }
 
@@ -170,22 +171,17 @@ impl Log {
 
     /// Writes the held-back lines that are due, or all of them if `all`.
     fn write_held(&self, all: bool) {
-        let due = self.repeats().due(self.now_ms(), all);
+        let due = self.repeats.lock().due(self.now_ms(), all);
         due.iter().for_each(|line| self.write(line));
     }
 
     /// Periodically writes held-back lines. Runs on its own thread until the process exits.
     fn log_held(&self) {
         loop {
-            let waited = self.has_held.wait_while(self.repeats(), |repeats| !repeats.has_held());
-            drop(waited.unwrap_or_else(PoisonError::into_inner));
+            self.has_held.wait_while(&mut self.repeats.lock(), |repeats| !repeats.has_held());
             thread::sleep(Duration::from_millis(INTERVAL_MS));
             self.write_held(false);
         }
-    }
-
-    fn repeats(&self) -> MutexGuard<'_, RateLimiter> {
-        self.repeats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now_ms(&self) -> u64 {

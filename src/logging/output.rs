@@ -6,10 +6,11 @@ use std::io::{self, Write as _};
 use std::mem;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
+use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, poll};
 
 /// Limit on queued bytes. Further lines are dropped and counted.
@@ -62,7 +63,7 @@ impl Output {
 
     /// Queues `text`, or drops it if the queue is full. Never blocks on the destination.
     pub fn add(&self, text: &str, is_error: bool) {
-        let mut lines = self.0.lock();
+        let mut lines = self.0.lines.lock();
         let bytes_max = QUEUE_BYTES_MAX + if is_error { ERROR_RESERVE_BYTES } else { 0 };
         if lines.queued.len() + text.len() > bytes_max {
             lines.dropped += 1;
@@ -80,12 +81,12 @@ impl Output {
     /// Counts a line that the caller has dropped. The next line carries the notice, so that a flood
     /// does not write one for each.
     pub fn count_dropped(&self) {
-        self.0.lock().skipped += 1;
+        self.0.lines.lock().skipped += 1;
     }
 
     /// Waits until all lines are written, or until `deadline`.
     pub fn finish(&self, deadline: Instant) {
-        let mut lines = self.0.lock();
+        let mut lines = self.0.lines.lock();
         lines.dropped += std::mem::take(&mut lines.skipped);
         self.0.changed.notify_all();
         while !lines.is_empty() || lines.is_writing {
@@ -93,22 +94,17 @@ impl Output {
             if left.is_zero() {
                 return;
             }
-            let waited = self.0.changed.wait_timeout(lines, left);
-            lines = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.0.changed.wait_for(&mut lines, left);
         }
     }
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn write_to(&self, mut write: Writer, drop_notice: &DropNotice) {
-        let mut lines = self.lock();
+        let mut lines = self.lines.lock();
         loop {
             while lines.is_empty() {
-                lines = self.changed.wait(lines).unwrap_or_else(PoisonError::into_inner);
+                self.changed.wait(&mut lines);
             }
             let mut text = mem::take(&mut lines.queued);
             let count = mem::take(&mut lines.dropped);
@@ -118,7 +114,7 @@ impl Queue {
                 text.extend_from_slice(drop_notice(count).as_bytes());
             }
             write(&text);
-            lines = self.lock();
+            lines = self.lines.lock();
             lines.is_writing = false;
             self.changed.notify_all();
         }
@@ -182,6 +178,6 @@ mod tests {
         }
         assert!(missing >= lines / 4, "{missing} of {lines} lines were dropped");
         output.finish(Instant::now() + cored_net::testing::wait::TIMEOUT);
-        assert!(output.0.lock().is_empty());
+        assert!(output.0.lines.lock().is_empty());
     }
 }

@@ -12,8 +12,8 @@
 //! wakes the thread whenever a part of the free memory is gone.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use cored_frontend::{Cause, ClientMemory, Relief};
 use cored_os::{Clock, MemoryMeter, MemoryUse};
 use cored_store::mvcc::ValueCache;
 use cored_store::mvcc::checkpoint::ValueSettings;
+use parking_lot::Mutex;
 
 use super::{allocator, huge_pages};
 
@@ -136,7 +137,7 @@ impl Sample {
 
 impl MemoryGauge {
     pub(crate) fn get(&self) -> Sample {
-        *self.0.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.latest.lock()
     }
 
     /// The memory of the value cache. A core must not ask the cache itself, which waits for its locks.
@@ -314,7 +315,7 @@ impl Governor {
     /// Returns whether the engine must be told.
     fn publish(&self, sample: Sample) -> bool {
         self.gauge.0.cache_occupied_bytes.store(self.cache.occupied_bytes(), SeqCst);
-        let mut latest = self.gauge.0.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.gauge.0.latest.lock();
         let before = std::mem::replace(&mut *latest, sample);
         drop(latest);
         if before.for_engine() == sample.for_engine() {

@@ -3,7 +3,7 @@
 //! To keep puts and ranges fast, only a sample of requests is counted by key, and request progress
 //! is recorded once per turn.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cored_engine::request::Request;
@@ -90,7 +90,7 @@ impl LoadTracker {
     /// may send requests in a fixed pattern.
     fn sample(&mut self, metrics: &cored_metrics::CoreMetrics, request: &Request) {
         self.left = self.random.below(u64::from(2 * self.every - 1)) as u32;
-        let mut hot = metrics.hot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hot = metrics.hot.lock();
         let counted = count_keys(&mut hot, request, f64::from(self.every));
         self.counted += counted;
         self.operations += counted * u64::from(self.every);
@@ -106,7 +106,7 @@ impl LoadTracker {
         if now_ms < self.adapted_ms + ADAPT_MS {
             return;
         }
-        metrics.hot.lock().unwrap_or_else(PoisonError::into_inner).fade(Instant::now());
+        metrics.hot.lock().fade(Instant::now());
         let wanted = u32::try_from(self.operations / SAMPLES).unwrap_or(u32::MAX);
         self.every = wanted.clamp(1, SAMPLE_INTERVAL_MAX);
         self.left = self.left.min(2 * self.every);
@@ -150,14 +150,14 @@ impl LoadTracker {
             requested: progress.requested,
             confirmed: progress.confirmed,
         };
-        metrics.progress.lock().unwrap_or_else(PoisonError::into_inner).record(sample);
+        metrics.progress.lock().record(sample);
     }
 }
 
 /// Records the start or the end of a wait with the core of the request's client.
 pub(crate) fn note_wait(cores: &[Arc<cored_metrics::CoreMetrics>], wait: RequestWait, at: Instant) {
     let delayed = &cores[usize::from(wait.core.0)].delayed;
-    let mut delayed = delayed.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut delayed = delayed.lock();
     match wait.cause {
         Some(cause) => delayed.begin(wait.number, wait_for(cause), at),
         None => delayed.end(wait.number, at),
@@ -219,7 +219,7 @@ fn is_probe(range: &pb::RangeRequest) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     use cored_engine::request::RequestId;
     use cored_metrics::hot_keys::report;
@@ -272,7 +272,7 @@ mod tests {
         let probe =
             pb::RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
         let txn = pb::TxnRequest { success, ..Default::default() };
-        let counts = |request| count_keys(&mut hot.lock().expect("not poisoned"), &request, 1.0);
+        let counts = |request| count_keys(&mut hot.lock(), &request, 1.0);
         assert_eq!([counts(Request::Txn(txn)), counts(Request::Range(probe))], [2, 0]);
         let keys = report([&hot].into_iter(), b"", Instant::now()).keys;
         assert_eq!((keys.len(), &*keys[0].key), (1, &b"a"[..]));

@@ -1,6 +1,5 @@
 //! Metrics that the drive loop samples, or derives from replies.
 
-use std::sync::PoisonError;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use cored_engine::request::ReplyBody;
@@ -62,7 +61,7 @@ impl MetricsSampler {
         now_ms: u64,
     ) {
         note_stats(metrics, stats);
-        *metrics.alarms.lock().unwrap_or_else(PoisonError::into_inner) = engine.alarms();
+        *metrics.alarms.lock() = engine.alarms();
         let before = self.compacted.replace(stats.compacted);
         if before.is_some_and(|before| before != stats.compacted) {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -2,8 +2,9 @@
 //! its executor keeps running the others. It does not know why the tasks wait.
 
 use std::future::poll_fn;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
+
+use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) struct Barrier {
     parties: usize,
@@ -34,7 +35,7 @@ impl Barrier {
     pub(crate) async fn wait(&self) -> Result<(), Closed> {
         let mut arrival = None;
         poll_fn(|cx| {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if arrival.is_some_and(|(round, _)| round != state.round) {
                 return Poll::Ready(Ok(()));
             }
@@ -59,18 +60,14 @@ impl Barrier {
 
     /// Fails all current and future waits. A party must call this when it exits.
     pub(crate) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_closed = true;
         wake_all(state);
     }
 
     #[cfg(test)]
     pub(crate) fn waiting(&self) -> usize {
-        self.lock().arrived.len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().arrived.len()
     }
 }
 

@@ -18,7 +18,7 @@ mod writes;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use cored_follow::{EngineReply, OperatorRequest, Options, SourceState};
 use cored_proto::Method;
 use cored_proto::coredpb::{ProxiedWrites, StandbyReport};
 use cored_proto::etcdserverpb::ResponseHeader;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -124,11 +125,7 @@ impl Upstream for Source {
     fn command(&self, command: Command) -> BoxFuture<'_, Option<StandbyReport>> {
         Box::pin(async move {
             let (sender, response) = futures_channel::oneshot::channel();
-            self.commands
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .try_send((command, sender))
-                .ok()?;
+            self.commands.lock().try_send((command, sender)).ok()?;
             response.await.ok()
         })
     }

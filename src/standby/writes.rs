@@ -4,7 +4,7 @@
 //! directly, and that a takeover would cut off. `coredctl follow` makes that comparison.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use cored_proto::etcdserverpb::response_op::Response;
 use cored_proto::v3lockpb::LockRequest;
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::standby::{WRITES_WINDOW_MS, lock_hash};
+use parking_lot::Mutex;
 use prost::Message as _;
 
 const WINDOW: Duration = Duration::from_millis(WRITES_WINDOW_MS);
@@ -47,7 +48,7 @@ pub(super) struct PendingWrite<'a> {
 impl RecentWrites {
     /// Notes that the source had `revision` at the time `at`, and forgets what precedes the window.
     pub(super) fn mark(&self, at: Duration, revision: i64) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.marks.back().is_none_or(|(last, _)| at > *last) {
             state.marks.push_back((at, revision));
         }
@@ -62,7 +63,7 @@ impl RecentWrites {
 
     /// Call before a unary call is sent. Returns `None` unless its response tells what it has written.
     pub(super) fn begin(&self, method: Method, request: &Bytes) -> Option<PendingWrite<'_>> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let (now, after) = state.marks.back().copied()?;
         if matches!(method, Method::Lock | Method::Campaign) {
             // `CampaignRequest` begins with the same fields.
@@ -77,7 +78,7 @@ impl RecentWrites {
     }
 
     pub(super) fn report(&self) -> ProxiedWrites {
-        let state = self.lock();
+        let state = self.0.lock();
         let Some(((began, after), (now, _))) = state.marks.front().zip(state.marks.back()) else {
             return ProxiedWrites::default();
         };
@@ -88,10 +89,6 @@ impl RecentWrites {
             blocks: state.blocks.iter().map(|(&first, &bits)| Block { first, bits }).collect(),
             locks: state.locks.keys().copied().collect(),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -110,7 +107,7 @@ impl PendingWrite<'_> {
             _ => pb::PutResponse::decode(response).map(|it| (true, it.header)),
         };
         if let Ok((true, Some(pb::ResponseHeader { revision, .. }))) = written {
-            let blocks = &mut self.writes.lock().blocks;
+            let blocks = &mut self.writes.0.lock().blocks;
             *blocks.entry(revision & !63).or_default() |= 1 << (revision & 63);
             if blocks.len() > BLOCKS_MAX {
                 blocks.pop_first();
@@ -121,7 +118,7 @@ impl PendingWrite<'_> {
 
 impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
-        let mut state = self.writes.lock();
+        let mut state = self.writes.0.lock();
         let count = state.pending.get_mut(&self.after).expect("it was counted");
         *count -= 1;
         if *count == 0 {

@@ -62,7 +62,7 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
 const DETERMINISTIC: &[&str] = &["crates/store/", "crates/engine/"];
 
 /// All that those crates may depend on. None of these does I/O.
-const DETERMINISTIC_DEPENDENCIES: &str = "bytes cored-proto cored-store crc32c elsa foldhash imbl prost quick_cache raft rkyv sha1 slog thiserror twox-hash";
+const DETERMINISTIC_DEPENDENCIES: &str = "bytes cored-proto cored-store crc32c elsa foldhash imbl parking_lot prost quick_cache raft rkyv sha1 slog thiserror twox-hash";
 
 /// Each executor, and the paths that may name it. The rest of the server uses `cored_net::runtime`,
 /// so that it runs on both.

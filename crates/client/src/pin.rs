@@ -1,6 +1,8 @@
 //! The cluster to which a client belongs.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::{ClusterIdentity, Error};
 
@@ -15,24 +17,20 @@ impl ClusterPin {
     }
 
     pub fn get(&self) -> ClusterIdentity {
-        *self.lock()
+        *self.0.lock()
     }
 
     pub fn set(&self, identity: ClusterIdentity) {
-        *self.lock() = identity;
+        *self.0.lock() = identity;
     }
 
     /// Fails unless a response from `found` may be used. Otherwise, learns what was still unknown.
     pub(crate) fn check(&self, found: ClusterIdentity) -> Result<(), Error> {
-        let mut expected = self.lock();
+        let mut expected = self.0.lock();
         if !expected.admits(found) {
             return Err(Error::OtherCluster { expected: *expected, found });
         }
         *expected = expected.or(found);
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ClusterIdentity> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

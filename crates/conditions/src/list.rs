@@ -5,9 +5,10 @@
 //! [`Conditions::note`], and the condition lasts while they recur.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use cored_proto::etcdserverpb::AlarmMember;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::kind::{Impact, Kind};
@@ -141,7 +142,7 @@ impl Conditions {
     }
 
     fn update_at(&self, reporter: Reporter, findings: Vec<Finding>, now_ms: u64) {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let is_found = |old: &Finding| {
             findings.iter().any(|new| new.kind == old.kind && new.subject == old.subject)
         };
@@ -159,7 +160,7 @@ impl Conditions {
     }
 
     fn note_at(&self, finding: Finding, now_ms: u64) {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let is_other = |(kind, subject): &&(Kind, String)| {
             *kind == finding.kind && *subject != finding.subject
         };
@@ -174,7 +175,7 @@ impl Conditions {
     }
 
     fn tick_at(&self, now_ms: u64) {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         clear_if(&mut entries, now_ms, |it| {
             it.reporter.is_none() && now_ms >= it.seen_ms + NOTED_MS
         });
@@ -185,17 +186,17 @@ impl Conditions {
 
     /// All conditions, in the order of their kinds.
     pub fn all(&self) -> Vec<Condition> {
-        self.entries().values().cloned().collect()
+        self.entries.lock().values().cloned().collect()
     }
 
     /// Those that have outlasted their grace period.
     pub fn announced(&self) -> Vec<Condition> {
-        self.entries().values().filter(|it| it.is_announced).cloned().collect()
+        self.entries.lock().values().filter(|it| it.is_announced).cloned().collect()
     }
 
     /// The first finding of this kind.
     pub fn get(&self, kind: Kind) -> Option<Finding> {
-        self.entries().values().find(|it| it.finding.kind == kind).map(|it| it.finding.clone())
+        self.entries.lock().values().find(|it| it.finding.kind == kind).map(|it| it.finding.clone())
     }
 
     /// The announced conditions, as `docs/operations/conditions.md` describes them.
@@ -203,10 +204,6 @@ impl Conditions {
         let conditions: Vec<Value> = self.announced().iter().map(Condition::to_json).collect();
         let peer_urls = self.peer_urls.get();
         json!({ "member": self.member(), "peer_urls": peer_urls, "conditions": conditions })
-    }
-
-    fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

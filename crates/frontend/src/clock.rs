@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use cored_net::runtime;
 use futures_lite::future::or;
+use parking_lot::Mutex;
 
 /// Deadlines may fire this much late, so that many can share one wakeup.
 pub(super) const TICK: Duration = Duration::from_millis(50);
@@ -43,8 +44,8 @@ impl Clock {
     /// Wakes sleeps at their deadlines. Runs forever as a separate task.
     pub(super) async fn run(&self) {
         loop {
-            let first = self.lock().waiting.keys().next().map(|key| key.0);
-            self.lock().armed = first;
+            let first = self.0.lock().waiting.keys().next().map(|key| key.0);
+            self.0.lock().armed = first;
             match first {
                 None => self.wait_for_earlier_deadline().await,
                 Some(deadline) => {
@@ -59,7 +60,7 @@ impl Clock {
     /// Waits until a deadline earlier than `armed` is added.
     async fn wait_for_earlier_deadline(&self) {
         poll_fn(|cx| {
-            let mut deadlines = self.lock();
+            let mut deadlines = self.0.lock();
             let first = deadlines.waiting.keys().next().map(|key| key.0);
             match (first, deadlines.armed) {
                 (Some(_), None) => return Poll::Ready(()),
@@ -73,15 +74,11 @@ impl Clock {
 
     fn fire(&self, now: Instant) {
         let due = {
-            let mut deadlines = self.lock();
+            let mut deadlines = self.0.lock();
             let later = deadlines.waiting.split_off(&(now, u64::MAX));
             std::mem::replace(&mut deadlines.waiting, later)
         };
         due.into_values().for_each(Waker::wake);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Deadlines> {
-        self.0.lock().expect("nothing panics while it holds the lock")
     }
 }
 
@@ -112,7 +109,7 @@ impl Future for Sleep {
         }
         let deadline = self.deadline;
         let clock = self.clock.clone();
-        let mut deadlines = clock.lock();
+        let mut deadlines = clock.0.lock();
         let key = *self.key.get_or_insert_with(|| {
             deadlines.next += 1;
             (deadline, deadlines.next)
@@ -130,7 +127,7 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(key) = self.key {
-            self.clock.lock().waiting.remove(&key);
+            self.clock.0.lock().waiting.remove(&key);
         }
     }
 }

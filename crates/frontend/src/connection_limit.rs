@@ -5,13 +5,14 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::os::fd::RawFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use cored_metrics::ClientLimit;
 use cored_net::fair_queue::{ClientAddress, FairQueue};
 use cored_net::tcp::last_data;
+use parking_lot::{Condvar, Mutex};
 
 /// Eviction starts when this many connection slots remain (or a sixteenth of the limit, if less),
 /// so that new connections need not wait for a core to close old ones.
@@ -81,7 +82,7 @@ impl ConnectionTracker {
     }
 
     pub(super) fn count(&self) -> usize {
-        self.connections().count
+        self.connections.lock().count
     }
 
     /// Registers a new connection, also counting it for its `core`. At the limit, evicts another
@@ -91,14 +92,13 @@ impl ConnectionTracker {
         address: ClientAddress,
         core: &Arc<AtomicUsize>,
     ) -> Option<Admission> {
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         let max = connections.max();
         if connections.count + HEADROOM_MAX.min(max / 16) >= max {
             let _at_limit = ClientLimit::Connections.reach();
             connections.evict_idle();
             let is_full = |connections: &mut Connections| connections.count >= max;
-            let waited = self.closed.wait_timeout_while(connections, CLOSE_WAIT, is_full);
-            connections = waited.expect("never poisoned").0;
+            self.closed.wait_while_for(&mut connections, is_full, CLOSE_WAIT);
             if connections.count >= max {
                 return None;
             }
@@ -115,7 +115,7 @@ impl ConnectionTracker {
     /// limit so that new connections do not take the freed descriptors.
     pub(super) fn yield_descriptors(&self) {
         let _at_limit = ClientLimit::Connections.reach();
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         let fewer =
             connections.count.saturating_sub(EVICTED_PER_SHORTAGE).max(EVICTED_PER_SHORTAGE);
         connections.short = Some((connections.max().min(fewer), Instant::now()));
@@ -125,11 +125,7 @@ impl ConnectionTracker {
     }
 
     pub(super) fn wait_for_close(&self, timeout: Duration) {
-        drop(self.closed.wait_timeout(self.connections(), timeout).expect("never poisoned"));
-    }
-
-    fn connections(&self) -> MutexGuard<'_, Connections> {
-        self.connections.lock().expect("never poisoned")
+        self.closed.wait_for(&mut self.connections.lock(), timeout);
     }
 }
 
@@ -185,7 +181,7 @@ impl Admission {
     /// dropped before the socket, or eviction could shut down a reused descriptor.
     pub(super) fn watch(self, socket: RawFd) -> Admission {
         let since = Instant::now();
-        let mut connections = self.all.connections();
+        let mut connections = self.all.connections.lock();
         connections
             .served
             .insert(self.number, ServedConnection { address: self.address, since, socket });
@@ -196,7 +192,7 @@ impl Admission {
 
     /// Counts the connection for another core, which must watch its socket again.
     pub(super) fn move_to(mut self, core: &Arc<AtomicUsize>) -> Admission {
-        self.all.connections().unwatch(self.number);
+        self.all.connections.lock().unwatch(self.number);
         core.fetch_add(1, Ordering::Relaxed);
         std::mem::replace(&mut self.core, Arc::clone(core)).fetch_sub(1, Ordering::Relaxed);
         self
@@ -206,7 +202,7 @@ impl Admission {
 impl Drop for Admission {
     fn drop(&mut self) {
         self.core.fetch_sub(1, Ordering::Relaxed);
-        let mut connections = self.all.connections();
+        let mut connections = self.all.connections.lock();
         connections.unwatch(self.number);
         connections.count -= 1;
         drop(connections);

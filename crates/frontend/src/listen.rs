@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use atomic_waker::AtomicWaker;
 use cored_api::shares::{Budget, MemberShares};
 use cored_net::fair_queue::{ClientAddress, ConnectionRate};
 use cored_net::tls::{self, Handshakes, Priority};
+use parking_lot::Mutex;
 
 use super::FrontLimits;
 use super::connection_limit::{Admission, ConnectionTracker};
@@ -159,7 +160,7 @@ impl Shared {
     }
 
     fn pass(&self, core: usize, connection: Connection) {
-        self.cores[core].queue.lock().expect("never poisoned").push_back(connection);
+        self.cores[core].queue.lock().push_back(connection);
         self.cores[core].waker.wake();
     }
 
@@ -187,7 +188,7 @@ impl Shared {
             Ok(session) => hand_off(stream, session),
             Err(error) => reject(&stream, &error),
         };
-        let mut visits = self.visits.lock().expect("never poisoned");
+        let mut visits = self.visits.lock();
         let is_too_frequent = visits.is_too_frequent(address, Instant::now());
         drop(visits);
         let priority = if is_too_frequent { Priority::Low } else { Priority::Normal };
@@ -316,7 +317,7 @@ impl Incoming {
         poll_fn(|cx| {
             handoff.waker.register(cx.waker());
             let ended = handoff.ended.load(Ordering::SeqCst);
-            match handoff.queue.lock().expect("never poisoned").pop_front() {
+            match handoff.queue.lock().pop_front() {
                 Some(connection) => Poll::Ready(Some(connection)),
                 None if ended => Poll::Ready(None),
                 None => Poll::Pending,

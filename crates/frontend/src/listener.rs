@@ -6,9 +6,9 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use socket2::{Socket, TcpKeepalive};
 
 /// Maximum connections that the kernel queues for `accept`.
@@ -93,7 +93,7 @@ impl Listener {
     }
 
     pub(super) fn parked(&self) -> MutexGuard<'_, VecDeque<TcpStream>> {
-        self.parked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.parked.lock()
     }
 
     /// Like [`Listener::accept`], but ignores the parked connections.

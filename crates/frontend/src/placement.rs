@@ -9,9 +9,11 @@
 //! what a read or a keep-alive costs at low load. HTTP/1.1 connections cannot move once they have
 //! been served, so they are divided from the start.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// How often an active connection reports its load, and may move.
 pub(super) const PERIOD: Duration = Duration::from_millis(500);
@@ -108,7 +110,7 @@ impl Placement {
     }
 
     fn loads(&self, now: Instant) -> MutexGuard<'_, CoreLoads> {
-        let mut guard = self.loads.lock().expect("never poisoned");
+        let mut guard = self.loads.lock();
         let loads = &mut *guard;
         if now - loads.period_began >= PERIOD {
             std::mem::swap(&mut loads.current, &mut loads.previous);
@@ -141,7 +143,7 @@ mod tests {
     /// Lets connections with these loads report for some periods. Returns each core's load, in
     /// milliseconds per period, and the number of moves.
     fn settle(placement: &Placement, connections: &mut [(usize, u64)]) -> ([u64; 3], usize) {
-        let (mut now, mut moves) = (placement.loads.lock().expect("intact").period_began, 0);
+        let (mut now, mut moves) = (placement.loads.lock().period_began, 0);
         for _ in 0..10 {
             now += PERIOD;
             for (core, load_ms) in connections.iter_mut() {
@@ -177,7 +179,7 @@ mod tests {
     #[test]
     fn connections_leave_a_core_whose_engine_is_busy() {
         let placement = Placement::new(2, Arc::new(2.into()));
-        let began = placement.loads.lock().expect("intact").period_began;
+        let began = placement.loads.lock().period_began;
         let load = Duration::from_millis(20);
         for core in [0, 1] {
             assert_eq!(placement.report(core, load, false, began), None);

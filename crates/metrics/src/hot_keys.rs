@@ -10,11 +10,11 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use cored_store::types::prefix_end;
 use foldhash::fast::FixedState;
+use parking_lot::Mutex;
 
 /// Capacity of the key summary and of the range summary.
 const ENTRIES: usize = 256;
@@ -231,7 +231,7 @@ pub fn report<'a>(
     let mut ranges = HashMap::new();
     let mut all = Counts::default();
     for core in cores {
-        let mut hot = core.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hot = core.lock();
         hot.fade(now);
         // Use at least one second, so that a single request just after startup is not a high rate.
         let each = 1.0 / hot.seconds.max(1.0);
@@ -287,7 +287,7 @@ mod tests {
     fn a_request_counts_toward_its_keys_and_their_prefixes() {
         let hot = Mutex::new(HotKeys::default());
         let count = |key: &str, end: &str, access| {
-            hot.lock().expect("not poisoned").count(key.as_bytes(), end.as_bytes(), access, 1.0);
+            hot.lock().count(key.as_bytes(), end.as_bytes(), access, 1.0);
         };
         count("/a/b/1", "", Access::Write);
         count("/a/b/1", "", Access::Write);
@@ -321,13 +321,13 @@ mod tests {
     fn frequent_keys_stand_out_from_any_number_of_others() {
         let hot = Mutex::new(HotKeys::default());
         for number in 0..20_000_u32 {
-            let mut hot = hot.lock().expect("not poisoned");
+            let mut hot = hot.lock();
             hot.count(&number.to_be_bytes(), b"", Access::Read, 10.0);
             if number % 50 == 0 {
                 hot.count(b"busy", b"", Access::Write, 10.0);
             }
         }
-        assert_eq!(hot.lock().expect("not poisoned").keys.entries.len(), ENTRIES);
+        assert_eq!(hot.lock().keys.entries.len(), ENTRIES);
         let found = report([&hot].into_iter(), b"", Instant::now()).keys;
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(&*found[0].key == b"busy" && found[0].rate.writes > 3900.0, "{found:?}");
@@ -338,10 +338,10 @@ mod tests {
         let (hot, started) = (Mutex::new(HotKeys::default()), Instant::now());
         let rate = |at| report([&hot].into_iter(), b"", at).all.reads;
         let mut now = started;
-        hot.lock().expect("not poisoned").fade(now);
+        hot.lock().fade(now);
         for second in 0..600 {
             now = started + Duration::from_secs(second + 1);
-            let mut hot = hot.lock().expect("not poisoned");
+            let mut hot = hot.lock();
             (0..20).for_each(|_| hot.count(b"k", b"", Access::Read, 1.0));
             hot.fade(now);
         }

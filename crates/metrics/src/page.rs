@@ -2,7 +2,7 @@
 //! dashboards match exact label sets.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use super::facts::Facts;
 use super::table::{self, CoreMetrics, Family, Peer};
@@ -23,7 +23,7 @@ pub fn startup_page(facts: &Facts) -> String {
 fn render(cores: &[Arc<CoreMetrics>], facts: &Facts, is_wanted: fn(&str) -> bool) -> String {
     let mut peers = BTreeMap::<u64, Vec<Arc<Peer>>>::new();
     for core in cores {
-        for peer in &*core.peers.lock().unwrap_or_else(PoisonError::into_inner) {
+        for peer in &*core.peers.lock() {
             peers.entry(peer.member).or_default().push(Arc::clone(peer));
         }
     }

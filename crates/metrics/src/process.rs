@@ -2,9 +2,9 @@
 //! Only [`count_descriptors`] can be slow.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use procfs::FromRead as _;
 use procfs::process::Stat;
 use rustix::param::{clock_ticks_per_second, page_size};
@@ -37,7 +37,7 @@ pub struct Process {
 
 impl Process {
     pub fn read() -> Process {
-        let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = LAST.lock();
         let process = last.get_or_insert_default();
         process.update(|path| fs::read_to_string(path).ok());
         process.open_fds = open_fds();

@@ -3,10 +3,11 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cored_proto::Method;
+use parking_lot::Mutex;
 
 use crate::waits::Waits;
 
@@ -77,7 +78,7 @@ pub fn report<'a>(
 ) -> Vec<SlowRequest> {
     let mut all = Vec::new();
     for core in cores {
-        let slow = core.lock().unwrap_or_else(PoisonError::into_inner);
+        let slow = core.lock();
         // A core with no recent slow requests may still hold expired intervals.
         let recent = slow.intervals.iter().filter(|(then, _)| then + INTERVALS as u64 > interval);
         all.extend(
@@ -121,7 +122,7 @@ mod tests {
         let cores = [Mutex::new(SlowLog::default()), Mutex::new(SlowLog::default())];
         for interval in 0..400 {
             for (core, slow) in cores.iter().enumerate() {
-                let mut slow = slow.lock().expect("not poisoned");
+                let mut slow = slow.lock();
                 let mut least = DURATION_MIN;
                 for n in 0..50 {
                     let took_ms = 100 * interval + 2 * (n * 7 % 50) + core as u64;

@@ -54,10 +54,10 @@ fn cores_are_summed_and_labels_match_etcd() {
         peers[0].sent_bytes.add(5);
         peers[0].disconnected.add(1);
         peers[1].round_trip.observe(Duration::from_micros(150));
-        core.peers.lock().expect("not poisoned").extend(peers);
+        core.peers.lock().extend(peers);
     }
     let alarm = AlarmMember { member_id: 0xcd, alarm: AlarmType::Nospace.into() };
-    cores[0].alarms.lock().expect("not poisoned").push(alarm);
+    cores[0].alarms.lock().push(alarm);
     let facts = Facts {
         member_id: 0xab,
         leader: Some(0xab),

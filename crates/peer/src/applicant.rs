@@ -2,8 +2,8 @@
 //! `coredctl cluster init`.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
@@ -12,6 +12,7 @@ use cored_handshake::{
     Applicant, ClusterInfo, Greeter, Hello, InitAction, InitError, Kind, PeerState,
 };
 use cored_store::cluster::Members;
+use parking_lot::Mutex;
 
 use super::error::Error;
 use super::init::{InitReply, InitRequest};
@@ -68,7 +69,7 @@ impl ApplicantPort {
 
     /// The committed membership that has admitted the applicant, and that cluster's lane count.
     pub fn admission(&self) -> Option<(Members, u16)> {
-        self.shared.state().applicant.admission().cloned()
+        self.shared.state.lock().applicant.admission().cloned()
     }
 
     /// Waits at most `timeout` for a request of `cluster init`.
@@ -78,7 +79,7 @@ impl ApplicantPort {
 
     /// Asks all members of the flags, and decides on `cluster init`.
     pub fn decide(&self) -> Result<InitAction, InitError> {
-        let applicant = self.shared.state().applicant.clone();
+        let applicant = self.shared.state.lock().applicant.clone();
         applicant.decide(|member| {
             if member.id == applicant.first().own_id {
                 return PeerState::of(&self.shared.reply(&Hello::without_id(Kind::Join)), None);
@@ -95,16 +96,12 @@ impl Drop for ApplicantPort {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn may_be_mounted(&self) -> bool {
         self.started.elapsed() < MOUNT_TIME
     }
 
     fn reply(&self, theirs: &Hello) -> Hello {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if theirs.data_identity.incarnation != 0 {
             state.dialed = Some(Instant::now());
         }
@@ -124,7 +121,7 @@ impl Shared {
         connection.send_hello(&own)?;
         own.check_version(theirs)?;
         if theirs.kind == Kind::Init {
-            let members = self.state().applicant.first().configuration.members.clone();
+            let members = self.state.lock().applicant.first().configuration.members.clone();
             let request = InitRequest::receive(connection, members)?;
             if let Err(TrySendError::Full(mut request) | TrySendError::Disconnected(mut request)) =
                 self.requests.try_send(request)
@@ -133,10 +130,10 @@ impl Shared {
             }
         } else if theirs.kind == Kind::Join && theirs.from != 0 {
             let info = ClusterInfo::decode(&connection.read_framed()?)?;
-            if self.may_be_mounted() && self.state().applicant.would_replace(&info) {
+            if self.may_be_mounted() && self.state.lock().applicant.would_replace(&info) {
                 return Ok(());
             }
-            let application = self.state().applicant.receive_invitation(info);
+            let application = self.state.lock().applicant.receive_invitation(info);
             connection.write_framed(&application)?;
         }
         Ok(())

@@ -6,9 +6,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Shutdown, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use cored_net::fair_queue::FairQueue;
+use parking_lot::Mutex;
 
 /// The open connections, grouped by their owner `O`: a client address or a member ID.
 #[derive(Debug)]
@@ -50,7 +51,7 @@ impl<O: Copy + Ord> ConnectionLimit<O> {
         socket: &TcpStream,
     ) -> io::Result<ConnectionSlot<O>> {
         let socket = socket.try_clone()?;
-        let mut open = self.open();
+        let mut open = self.open.lock();
         let number = open.next;
         open.next += 1;
         open.owners.insert(number, owner);
@@ -65,17 +66,13 @@ impl<O: Copy + Ord> ConnectionLimit<O> {
     }
 
     pub(super) fn contains(&self, owner: O) -> bool {
-        self.open().owners.values().any(|other| *other == owner)
-    }
-
-    fn open(&self) -> MutexGuard<'_, ConnectionTable<O>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock().owners.values().any(|other| *other == owner)
     }
 }
 
 impl<O: Copy + Ord> Drop for ConnectionSlot<O> {
     fn drop(&mut self) {
-        let mut open = self.limit.open();
+        let mut open = self.limit.open.lock();
         open.connections.remove(&[self.owner], Reverse(self.number));
         open.owners.remove(&self.number);
     }

@@ -3,7 +3,7 @@
 //! A new event replaces any older one that it makes obsolete. This bounds the queue of a busy core
 //! to a few events per possible peer connection.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use atomic_waker::AtomicWaker;
@@ -11,6 +11,7 @@ use cored_engine::Application;
 use cored_handshake::CORES_MAX;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
+use parking_lot::Mutex;
 
 use super::error::Cause;
 use super::peer::Peer;
@@ -78,7 +79,7 @@ impl EventQueues {
 
     pub(super) fn push(&self, core: u16, event: Event) {
         let queue = &self.0[usize::from(core)];
-        let mut events = queue.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = queue.events.lock();
         if let Event::Disconnected(member, cause) = &event {
             let latest = events.iter().rev().find(|it| it.is_connection_of(*member));
             if matches!(latest, Some(Event::Disconnected(_, known)) if known >= cause) {
@@ -95,8 +96,7 @@ impl EventQueues {
     /// same core count, that core owns the same lanes.
     pub(super) fn accepted(&self, member: u64, from: u16, connection: Connection) {
         let core = from % CORES_MAX % self.cores();
-        let mut events =
-            self.0[usize::from(core)].events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.0[usize::from(core)].events.lock();
         let count = events.len();
         events
             .retain(|it| !matches!(it, Event::Accepted(of, at, _) if (*of, *at) == (member, from)));
@@ -123,18 +123,14 @@ impl EventQueues {
 
     pub(super) fn take(&self, core: u16) -> Vec<Event> {
         let queue = &self.0[usize::from(core)];
-        std::mem::take(&mut *queue.events.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *queue.events.lock())
     }
 
     /// Ready if there are events. Otherwise registers `waker`.
     pub(super) fn poll(&self, core: u16, waker: &Waker) -> Poll<()> {
         let queue = &self.0[usize::from(core)];
         queue.waker.register(waker);
-        if queue.events.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
-            Poll::Pending
-        } else {
-            Poll::Ready(())
-        }
+        if queue.events.lock().is_empty() { Poll::Pending } else { Poll::Ready(()) }
     }
 }
 

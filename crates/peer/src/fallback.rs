@@ -9,10 +9,10 @@
 //! a             keeps it          its dial of b fails ─▶ sends its hello on the fallback
 //! ```
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use cored_handshake::Hello;
+use parking_lot::{Condvar, Mutex};
 
 use super::error::Error;
 use super::socket::Connection;
@@ -37,18 +37,18 @@ struct State {
 impl Fallback {
     /// Keeps a connection whose hellos are verified, in place of any earlier one.
     pub(super) fn keep(&self, connection: Connection) {
-        self.state().connection = Some(connection);
+        self.state.lock().connection = Some(connection);
         self.changed.notify_all();
     }
 
     /// Notes that a dial of the peer has succeeded.
     pub(super) fn note_dialed(&self) {
-        self.state().is_relied_on = false;
+        self.state.lock().is_relied_on = false;
     }
 
     /// Whether the peer could not be dialed when it was last known to run.
     pub(super) fn is_relied_on(&self) -> bool {
-        self.state().is_relied_on
+        self.state.lock().is_relied_on
     }
 
     /// Exchanges hellos with the peer, by `dial` or on a fallback. If both fail, the error is that of `dial`.
@@ -68,30 +68,25 @@ impl Fallback {
     fn connect(&self, own: &Hello) -> Option<(Connection, Hello)> {
         let mut connection = self.take()?;
         if let Ok(theirs) = connection.exchange_hellos(own) {
-            self.state().is_relied_on = true;
+            self.state.lock().is_relied_on = true;
             return Some((connection, theirs));
         }
         // The peer has probably exited, and nobody must wait before reporting that.
-        self.state().expected_until = None;
+        self.state.lock().expected_until = None;
         self.changed.notify_all();
         None
     }
 
     /// Waits only for the successor of a fallback that was just taken.
     fn take(&self) -> Option<Connection> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             if let Some(mut connection) = state.connection.take() {
                 state.expected_until = Some(connection.expect_hello());
                 return Some(connection);
             }
             let left = state.expected_until?.checked_duration_since(Instant::now())?;
-            state =
-                self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut state, left);
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -17,8 +17,8 @@
 use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ use cored_handshake::{self as handshake, Hello};
 use cored_net::fair_queue::ClientAddress;
 use cored_net::tls::{self, Check, Handshakes, Priority, Purpose, Session};
 use cored_store::format_version::Release;
+use parking_lot::Mutex;
 use socket2::SockRef;
 
 use super::checkpoint::CheckpointServer;
@@ -302,7 +303,7 @@ impl Acceptor {
     }
 
     fn log_outcome(&self, address: IpAddr, member: u64, error: Option<Error>) {
-        let mut last_errors = self.last_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_errors = self.last_errors.lock();
         let Some(error) = error else {
             // An error without a member ID may be that of another member at this address.
             let may_last = of_member().get(Kind::PeerRejected).is_some();

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cored_conditions::{Finding, Kind, of_member};
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::{Exchange, Greeter, Greeting, Rejection};
 use cored_proto::etcdserverpb as pb;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::events::{Event, EventQueues};
 use super::peer::Addresses;
@@ -53,30 +54,26 @@ impl MemberList {
 
     /// Must not be held during I/O, because the cores use it too.
     pub(super) fn greeter(&self) -> MutexGuard<'_, Greeter> {
-        self.greeter.lock().unwrap_or_else(PoisonError::into_inner)
+        self.greeter.lock()
     }
 
     /// What the threads share about a peer, from the first call until [`MemberList::forget_peer`].
     pub(super) fn add_peer(&self, member: &pb::Member) -> Arc<Addresses> {
         let new = || Arc::new(Addresses::new(member));
-        Arc::clone(self.peers().entry(member.id).or_insert_with(new))
+        Arc::clone(self.peers.lock().entry(member.id).or_insert_with(new))
     }
 
     pub(super) fn forget_peer(&self, member: u64) {
-        self.peers().remove(&member);
+        self.peers.lock().remove(&member);
     }
 
     pub(super) fn peer(&self, member: u64) -> Option<Arc<Addresses>> {
-        self.peers().get(&member).cloned()
+        self.peers.lock().get(&member).cloned()
     }
 
     /// Whether a connection from this address probably comes from a member.
     pub(super) fn is_address(&self, address: IpAddr) -> bool {
-        self.peers().values().any(|peer| peer.resolved().contains(&address.to_canonical()))
-    }
-
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Addresses>>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock().values().any(|peer| peer.resolved().contains(&address.to_canonical()))
     }
 
     /// Reports to the engine what the hellos have revealed, and sends or receives the newer

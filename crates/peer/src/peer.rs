@@ -4,10 +4,11 @@ use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::error::{Diagnosis, Error};
 use super::fallback::Fallback;
@@ -63,7 +64,7 @@ impl Peer {
     /// Updates the peer's name and URLs, or marks it as removed if `None`.
     pub(super) fn update(&self, member: Option<&pb::Member>) {
         match member {
-            Some(member) => *self.addresses.member() = member.clone(),
+            Some(member) => *self.addresses.member.lock() = member.clone(),
             None => {
                 self.addresses.remove();
                 // Its thread has stopped if this is not the first call.
@@ -93,7 +94,7 @@ impl Addresses {
 
     /// Marks the peer as removed, and shuts down its registered connections.
     pub(super) fn remove(&self) {
-        let mut registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut registered = self.registered.lock();
         self.is_removed.store(true, SeqCst);
         for socket in registered.drain(..).filter_map(|socket| socket.upgrade()) {
             // This fails only if it is closed already.
@@ -104,17 +105,13 @@ impl Addresses {
     /// Has the peer's removal shut `connection` down. Every connection that outlasts its handshake must
     /// be either registered or handed to a core. Fails if the peer is already removed.
     pub(super) fn register(&self, connection: &mut Connection) -> io::Result<()> {
-        let mut registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut registered = self.registered.lock();
         if self.is_removed() {
             return Err(io::Error::other("the member was removed"));
         }
         registered.retain(|socket| socket.strong_count() > 0);
         registered.push(connection.shutdown_handle()?);
         Ok(())
-    }
-
-    fn member(&self) -> MutexGuard<'_, pb::Member> {
-        self.member.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn add_resolved(&self, addresses: &[SocketAddr]) {
@@ -128,26 +125,26 @@ impl Addresses {
     }
 
     pub(super) fn resolved(&self) -> MutexGuard<'_, Vec<IpAddr>> {
-        self.resolved.lock().unwrap_or_else(PoisonError::into_inner)
+        self.resolved.lock()
     }
 
     pub(super) fn session(&self) -> MutexGuard<'_, Option<u64>> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
+        self.session.lock()
     }
 
     pub(super) fn failure(&self) -> MutexGuard<'_, Option<Diagnosis>> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failure.lock()
     }
 
     pub(super) fn fallback_failure(&self) -> MutexGuard<'_, Option<Diagnosis>> {
-        self.fallback_failure.lock().unwrap_or_else(PoisonError::into_inner)
+        self.fallback_failure.lock()
     }
 
     pub(super) fn urls(&self) -> Vec<String> {
-        self.member().peer_ur_ls.clone()
+        self.member.lock().peer_ur_ls.clone()
     }
 
     pub(super) fn name(&self) -> String {
-        MemberLabel::of(&self.member()).to_string()
+        MemberLabel::of(&self.member.lock()).to_string()
     }
 }

@@ -55,8 +55,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Waker;
+
+use parking_lot::Mutex;
 
 /// A connection that holds this much gets no [spare memory](Account::spare) for responses that its
 /// client has not read, however much of the budget is free.
@@ -161,10 +163,6 @@ pub struct Charge {
     amount: usize,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Budget {
     /// `size` is in the unit of the resource, usually bytes. `cores` is the number of pools that will
     /// draw from the budget, and must not be 0.
@@ -191,7 +189,7 @@ impl Budget {
 
     #[cold]
     fn wake(&self) {
-        let mut wakers = lock(&self.0.wakers);
+        let mut wakers = self.0.wakers.lock();
         self.0.has_wakers.store(false, SeqCst);
         let woken = std::mem::take(&mut *wakers);
         drop(wakers);
@@ -259,7 +257,7 @@ impl Pool {
     pub fn wake_on_release(&self, waker: &Waker) {
         self.totals.waker.set(Some(waker.clone()));
         let published = &self.totals.budget.0;
-        let mut wakers = lock(&published.wakers);
+        let mut wakers = published.wakers.lock();
         wakers.insert(Rc::as_ptr(&self.totals).addr(), waker.clone());
         published.has_wakers.store(true, SeqCst);
     }
@@ -275,7 +273,7 @@ impl Pool {
         let mut owners = self.totals.owners.borrow_mut();
         let held = owners.entry(id).or_insert_with(|| {
             let Published { owners, granule_mask, .. } = &*self.totals.budget.0;
-            let mut owners = lock(owners);
+            let mut owners = owners.lock();
             let published = owners.get(&id).and_then(Weak::upgrade).unwrap_or_default();
             owners.insert(id, Arc::downgrade(&published));
             Rc::new(Count { own: Cell::new(0), published, granule_mask: *granule_mask })
@@ -298,7 +296,7 @@ impl Pool {
         if own_owners.is_empty() {
             assert_eq!(self.totals.held.own.get(), 0, "a pool without accounts holds something");
         }
-        let mut owners = lock(&self.totals.budget.0.owners);
+        let mut owners = self.totals.budget.0.owners.lock();
         if owners.get(&id).is_some_and(|published| published.strong_count() == 0) {
             owners.remove(&id);
         }
@@ -474,7 +472,7 @@ mod tests {
         assert_eq!(accounts.each_ref().map(Account::held_by_owner), [50, 0]);
         drop(accounts);
         assert_eq!((pool.held(), pool.totals.owners.borrow().len()), (0, 0));
-        assert_eq!((budget.held(), lock(&budget.0.owners).len()), (0, 0));
+        assert_eq!((budget.held(), budget.0.owners.lock().len()), (0, 0));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -303,7 +303,7 @@ impl<D: Disk> DriveLoop<D> {
         engine.step(Input::Tick { logged_bytes, busy_us, turns_us }, now_ms, fx);
         self.load.adapt(metrics, now_ms);
         let is_in_flight = |number| queue.is_in_flight(number);
-        metrics.delayed.lock().unwrap_or_else(PoisonError::into_inner).retain(is_in_flight);
+        metrics.delayed.lock().retain(is_in_flight);
         let stats = engine.stats();
         self.sampler.tick(engine, &stats, metrics, now_ms);
         reserve.set_new_recovery_bytes(stats.recovery_bytes);
@@ -311,7 +311,7 @@ impl<D: Disk> DriveLoop<D> {
         links.tick();
         crate::memory::allocator::release_own_pages();
         metrics.foreign_handshakes.set(links.foreign_handshakes());
-        *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();
+        *metrics.peers.lock() = links.counts();
     }
 
     fn report_conditions(&mut self, may_be_changed: bool, now_ms: u64) {

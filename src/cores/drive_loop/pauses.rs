@@ -12,7 +12,6 @@
 //! A core has a turn at least once per tick, so a much longer gap between two turns is a *pause*.
 //! Leases, tokens and the timeouts of requests are promises about real time, and do count pauses.
 
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use cored_engine::Input;
@@ -36,7 +35,7 @@ impl<D: Disk> DriveLoop<D> {
         }
         if let Some(start) = began.checked_sub(Duration::from_millis(now_ms - self.turned_ms)) {
             let progress = &parts.metrics.progress;
-            progress.lock().unwrap_or_else(PoisonError::into_inner).record_pause(start..began);
+            progress.lock().record_pause(start..began);
         }
         self.writes.discard_latencies();
         parts.log.skip_pause(pause_ms, now_ms);

@@ -18,7 +18,7 @@ struct Counter {
     is_taken: AtomicBool,
 }
 
-/// As many as there have been threads at one time.
+/// As many as there have been threads at one time. `parking_lot` allocates, so it cannot lock this.
 static COUNTERS: Mutex<Vec<&'static Counter>> = Mutex::new(Vec::new());
 
 /// For threads that are taking their counter, or have returned it.

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use cored_conditions::{Finding, Kind, of_member};
 use cored_config::Config;
 use cored_net::tls::{self, Validity};
+use parking_lot::Mutex;
 
 use crate::failure::Failure;
 use crate::tls::{check_certificates, own_certificates};
@@ -23,7 +23,7 @@ static EXPIRIES: Mutex<Vec<(String, i64)>> = Mutex::new(Vec::new());
 
 /// Each readable file at the last [`read`], with the Unix time in seconds at which it expires.
 pub(crate) fn expiries() -> Vec<(String, i64)> {
-    EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    EXPIRIES.lock().clone()
 }
 
 /// Reads the files, and returns the periods in all of which each must be valid: one for each certificate
@@ -55,8 +55,7 @@ pub(crate) fn read(config: &Config) -> BTreeMap<String, Vec<Validity>> {
     let expiry = |(file, periods): (&String, &Vec<Validity>)| {
         Some((file.clone(), periods.iter().map(|it| it.period_s.end).min()?))
     };
-    *EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner) =
-        files.iter().filter_map(expiry).collect();
+    *EXPIRIES.lock() = files.iter().filter_map(expiry).collect();
     files
 }
 

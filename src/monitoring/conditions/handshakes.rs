@@ -6,7 +6,6 @@
 //! such fault, because the other side's count too. So it opens a new connection now and then.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use cored_conditions::{Finding, Kind, of_member};
 use cored_config::Config;
 use cored_engine::Health;
 use cored_proto::etcdserverpb::Member;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::cluster::{discovery, peers};
 use crate::standby;
@@ -33,7 +33,7 @@ struct Targets {
 
 fn targets() -> MutexGuard<'static, Targets> {
     static TARGETS: Mutex<Targets> = Mutex::new(Targets { peers: Vec::new(), is_standby: false });
-    TARGETS.lock().unwrap_or_else(PoisonError::into_inner)
+    TARGETS.lock()
 }
 
 /// Tells the thread whom to connect to. Core 0 calls it.

@@ -3,11 +3,11 @@
 //! Instead, a login of the address and connection with the most is evicted (rejected).
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard};
 
 use cored_net::fair_queue::{ClientAddress, FairQueue};
 use futures_channel::oneshot;
 use futures_lite::future;
+use parking_lot::Mutex;
 
 use crate::auth::work_queue::WAITING_MAX;
 use crate::status::Status;
@@ -56,7 +56,7 @@ impl Logins {
     fn add(&self, client: Option<SocketAddr>, sender: oneshot::Sender<()>) -> Entry<'_> {
         let port = client.map(|client| client.port().to_string()).unwrap_or_default();
         let owners = [ClientAddress::from(client).to_string(), port];
-        let InProgress { logins, last } = &mut *self.lock();
+        let InProgress { logins, last } = &mut *self.in_progress.lock();
         *last += 1;
         logins.add(&owners, *last, sender);
         if logins.len() > self.len_max {
@@ -64,15 +64,11 @@ impl Logins {
         }
         Entry { logins: self, owners, number: *last }
     }
-
-    fn lock(&self) -> MutexGuard<'_, InProgress> {
-        self.in_progress.lock().expect("panics abort the process")
-    }
 }
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
-        self.logins.lock().logins.remove(&self.owners, self.number);
+        self.logins.in_progress.lock().logins.remove(&self.owners, self.number);
     }
 }
 

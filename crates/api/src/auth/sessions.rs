@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use cored_store::auth::Store;
+use parking_lot::Mutex;
 
 /// A token has the form `<letters>.<revision>`. This many letters give 91 random bits.
 const LETTERS: usize = 16;
@@ -70,7 +71,7 @@ impl Sessions {
 
     /// Adds a token for `user`, who authenticated at auth revision `since`.
     pub fn add(&self, token: String, user: &str, since: u64, now_ms: u64) {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         if open.sessions.len() >= open.sweep_at {
             open.sweep(|session| self.is_live(session, now_ms));
         }
@@ -97,7 +98,7 @@ impl Sessions {
 
     /// Looks up a token's session and resets its idle timer.
     pub fn find(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Session> {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         let session = open.sessions.get_mut(token)?;
         if auth.revision() < session.since {
             // Another member issued the token, and this one does not know the user yet.
@@ -119,10 +120,6 @@ impl Sessions {
     fn is_live(&self, session: &Session, now_ms: u64) -> bool {
         let idle_ms = now_ms.saturating_sub(session.used_ms);
         idle_ms <= self.ttl_ms.saturating_add(self.grace_ms())
-    }
-
-    fn open(&self) -> MutexGuard<'_, SessionTable> {
-        self.open.lock().expect("panics abort the process")
     }
 }
 
@@ -162,7 +159,7 @@ impl Future for TokenArrival<'_> {
     type Output = bool;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
-        let mut open = self.sessions.open();
+        let mut open = self.sessions.open.lock();
         if open.sessions.contains_key(self.token) {
             return Poll::Ready(true);
         }
@@ -180,7 +177,7 @@ impl Future for TokenArrival<'_> {
 impl Drop for TokenArrival<'_> {
     fn drop(&mut self) {
         if let Some(number) = self.number {
-            self.sessions.open().awaited.remove(&number);
+            self.sessions.open.lock().awaited.remove(&number);
         }
     }
 }
@@ -272,7 +269,7 @@ mod tests {
         sessions.add(token.clone(), "ann", 4, 0);
         assert_eq!(arrival.as_mut().poll(cx), Poll::Ready(true));
         drop(arrival);
-        assert!(sessions.open().awaited.is_empty());
+        assert!(sessions.open.lock().awaited.is_empty());
     }
 
     #[test]
@@ -294,7 +291,7 @@ mod tests {
         for n in 0..10_000_u64 {
             sessions.add(n.to_string(), "ann", 4, n);
         }
-        let open = sessions.open();
+        let open = sessions.open.lock();
         assert!(open.sessions.len() < 4_000, "{}", open.sessions.len());
         assert_eq!(open.by_user["ann"].len(), open.sessions.len());
         drop(open);
@@ -307,7 +304,7 @@ mod tests {
         sessions.add("t".to_owned(), "ann", 4, 0);
         for n in 0..5000 {
             sessions.add(n.to_string(), &format!("user {}", n / 1000), 4, 0);
-            assert!(sessions.open().sessions.len() <= 100);
+            assert!(sessions.open.lock().sessions.len() <= 100);
         }
         assert!(sessions.find("t", &auth, 0).is_some());
     }

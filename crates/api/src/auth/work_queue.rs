@@ -2,9 +2,9 @@
 //! user, then by connection, so a client that floods it delays only itself.
 
 use std::net::SocketAddr;
-use std::sync::{Condvar, Mutex, MutexGuard};
 
 use cored_net::fair_queue::{ClientAddress, FairQueue};
+use parking_lot::{Condvar, Mutex};
 
 /// User names are truncated to this length, because the client chooses them.
 const USER_BYTES_MAX: usize = 64;
@@ -38,7 +38,7 @@ impl<J> WorkQueue<J> {
             user[..user.floor_char_boundary(USER_BYTES_MAX)].to_owned(),
             client.map(|client| client.port().to_string()).unwrap_or_default(),
         ];
-        let Backlog { jobs, last_key } = &mut *self.lock();
+        let Backlog { jobs, last_key } = &mut *self.waiting.lock();
         *last_key += 1;
         jobs.add(&owners, *last_key, job);
         self.arrived.notify_one();
@@ -47,11 +47,11 @@ impl<J> WorkQueue<J> {
 
     /// Blocks until there is a job.
     pub(crate) fn take(&self) -> J {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         loop {
             match waiting.jobs.take_next() {
                 Some((_, job)) => return job,
-                None => waiting = self.arrived.wait(waiting).expect("panics abort the process"),
+                None => self.arrived.wait(&mut waiting),
             }
         }
     }
@@ -59,11 +59,7 @@ impl<J> WorkQueue<J> {
     /// Removes the jobs that match, in linear time.
     pub(crate) fn extract(&self, is_wanted: impl Fn(&J) -> bool) -> Vec<J> {
         let mut found = Vec::new();
-        self.lock().jobs.extract(&is_wanted, &mut found);
+        self.waiting.lock().jobs.extract(&is_wanted, &mut found);
         found
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Backlog<J>> {
-        self.waiting.lock().expect("panics abort the process")
     }
 }

@@ -49,12 +49,13 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash};
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use cored_metrics::waits::Wait;
 use cored_net::fair_queue::ClientAddress;
 use cored_store::pool::{Account, Pool};
+use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::trace;
@@ -230,7 +231,7 @@ impl Shares {
     fn owner(&self, key: OwnerKey) -> Rc<Owner> {
         let mut owners = self.owners.borrow_mut();
         owners.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let mut all = self.member.owners.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.member.owners.lock();
             let streams = all.get(&key).and_then(std::sync::Weak::upgrade).unwrap_or_default();
             insert(&mut all, key.clone(), Arc::downgrade(&streams), |it| it.strong_count() > 0);
             let owner = Rc::new(Owner {

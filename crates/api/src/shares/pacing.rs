@@ -33,12 +33,12 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use cored_net::fair_queue::FairQueue;
 use cored_os::monotonic_ns;
+use parking_lot::Mutex;
 
 use super::{Owner, Share, Shares};
 
@@ -92,7 +92,7 @@ pub(super) struct Contention {
 
 impl Contention {
     pub(super) fn report(&self, owner: u64, is_throttled: bool, now_ns: i64) {
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.lock();
         let mut earlier = latest.iter().flatten().filter(|(id, _)| *id != owner).copied();
         let first = if is_throttled { earlier.next() } else { Some((owner, now_ns)) };
         *latest = [first, earlier.next()];

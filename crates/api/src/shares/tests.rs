@@ -108,7 +108,7 @@ fn a_connection_that_uses_up_every_round_does_not_starve_another_of_its_owner() 
     struct Wakes(usize);
     impl std::task::Wake for Wakes {
         fn wake(self: Arc<Self>) {
-            WOKEN.lock().expect("not poisoned").push(self.0);
+            WOKEN.lock().push(self.0);
         }
     }
     let (shares, runs) = (shares(), &[Cell::new(0), Cell::new(0)]);
@@ -120,9 +120,9 @@ fn a_connection_that_uses_up_every_round_does_not_starve_another_of_its_owner() 
             Poll::<()>::Pending
         }))
     });
-    WOKEN.lock().expect("not poisoned").extend([0, 1]);
+    WOKEN.lock().extend([0, 1]);
     while runs[0].get() + runs[1].get() < 8 {
-        let woken = std::mem::take(&mut *WOKEN.lock().expect("not poisoned"));
+        let woken = std::mem::take(&mut *WOKEN.lock());
         for &number in &woken {
             let waker = Arc::new(Wakes(number)).into();
             assert!(

@@ -1,9 +1,10 @@
 //! Shares the latest checkpoint between the thread that builds it and those that send it.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cored_store::mvcc::checkpoint::{Checkpoint, FileId};
+use parking_lot::{Condvar, Mutex};
 
 use super::StoredCheckpoint;
 
@@ -28,7 +29,7 @@ impl Published {
 
 impl LatestCheckpoint {
     pub fn set(&self, found: Option<StoredCheckpoint>, is_loading: bool) {
-        let mut published = self.lock();
+        let mut published = self.0.0.lock();
         if let (Some(old), Some(new)) = (&published.found, &found)
             && !Arc::ptr_eq(&old.checkpoint, &new.checkpoint)
         {
@@ -40,24 +41,25 @@ impl LatestCheckpoint {
 
     /// Returns `None` while the checkpoint in memory is partial.
     pub fn get(&self) -> Option<StoredCheckpoint> {
-        self.lock().complete()
+        self.0.0.lock().complete()
     }
 
     /// Like [`LatestCheckpoint::get`], but blocks while a build is taking its steps.
     pub fn wait(&self) -> Option<StoredCheckpoint> {
-        let published = self.0.1.wait_while(self.lock(), |it| it.is_loading);
-        published.unwrap_or_else(PoisonError::into_inner).complete()
+        let mut published = self.0.0.lock();
+        self.0.1.wait_while(&mut published, |it| it.is_loading);
+        published.complete()
     }
 
     /// The checkpoint in memory, even if it is partial.
     pub fn in_memory(&self) -> Option<Arc<Checkpoint>> {
-        self.lock().found.as_ref().map(|found| Arc::clone(&found.checkpoint))
+        self.0.0.lock().found.as_ref().map(|found| Arc::clone(&found.checkpoint))
     }
 
     /// Reports a corrupt file to the latest checkpoint, if that still uses it. A build that is running
     /// passes the report on to its result.
     pub fn report_faulty(&self, file: FileId) {
-        if let Some(found) = &self.lock().found
+        if let Some(found) = &self.0.0.lock().found
             && found.checkpoint.files().contains_key(&file)
         {
             found.checkpoint.report_faulty(file);
@@ -65,15 +67,11 @@ impl LatestCheckpoint {
     }
 
     pub(super) fn builds(&self) -> u64 {
-        self.lock().builds
+        self.0.0.lock().builds
     }
 
     /// Blocks until there have been more than `builds` builds, but at most for `timeout`.
     pub(super) fn wait_for_build(&self, builds: u64, timeout: Duration) {
-        drop(self.0.1.wait_timeout_while(self.lock(), timeout, |it| it.builds == builds));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Published> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.1.wait_while_for(&mut self.0.0.lock(), |it| it.builds == builds, timeout);
     }
 }

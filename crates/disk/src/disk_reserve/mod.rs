@@ -28,15 +28,16 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::disk::is_full;
+use parking_lot::Mutex;
 
 use super::files::FILE_MODE;
 
@@ -177,7 +178,7 @@ impl DiskReserve {
         let is_tight = |reserve: &Reserve| {
             reserve.read_space().is_ok_and(|space| !space.is_ample(reserve.bytes, recovery_bytes))
         };
-        let is_tight = self.state.reserves().iter().any(is_tight);
+        let is_tight = self.state.reserves.lock().iter().any(is_tight);
         if is_tight {
             self.shrink();
         }
@@ -186,7 +187,7 @@ impl DiskReserve {
     /// Gives up the recovery part until the next checkpoint.
     pub fn shrink(&self) {
         let has_recovery_part = |reserve: &Reserve| reserve.file_bytes() > reserve.bytes;
-        if !self.state.reserves().iter().any(has_recovery_part) {
+        if !self.state.reserves.lock().iter().any(has_recovery_part) {
             return;
         }
         // Another program may have filled the disk since the latest measurement.
@@ -194,7 +195,7 @@ impl DiskReserve {
         if self.state.finds_full() {
             self.release();
         } else {
-            self.state.reserves().iter().for_each(|reserve| reserve.set_recovery_part(0));
+            self.state.reserves.lock().iter().for_each(|reserve| reserve.set_recovery_part(0));
         }
     }
 
@@ -235,7 +236,7 @@ impl ReserveThread {
                         poll_at = Instant::now() + POLL_INTERVAL;
                         if is_short {
                             state.poll();
-                        } else if state.reserves().iter().any(Reserve::is_shared) {
+                        } else if state.reserves.lock().iter().any(Reserve::is_shared) {
                             state.make();
                         } else {
                             continue;
@@ -251,12 +252,8 @@ impl ReserveThread {
 }
 
 impl State {
-    fn reserves(&self) -> std::sync::MutexGuard<'_, Vec<Reserve>> {
-        self.reserves.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn measure(&self) {
-        for reserve in self.reserves().iter_mut() {
+        for reserve in self.reserves.lock().iter_mut() {
             reserve.measure();
         }
     }
@@ -281,7 +278,7 @@ impl State {
     fn is_full_with(&self, new_bytes: u64) -> bool {
         let was_full = self.is_full.load(SeqCst);
         let recovery_bytes = self.checkpoint_recovery_bytes.load(SeqCst) + new_bytes;
-        self.reserves().iter().any(|reserve| {
+        self.reserves.lock().iter().any(|reserve| {
             let Some(space) = reserve.space else { return was_full };
             let recovery_bytes = if reserve.has_checkpoints { recovery_bytes } else { 0 };
             space.is_full(was_full, reserve.bytes, recovery_bytes)
@@ -291,7 +288,7 @@ impl State {
     /// Makes the recovery part as large as the latest checkpoint needs and the disk allows.
     fn resize(&self) {
         let recovery_bytes = self.checkpoint_recovery_bytes.load(SeqCst);
-        for reserve in self.reserves().iter() {
+        for reserve in self.reserves.lock().iter() {
             reserve.set_recovery_part(recovery_bytes);
         }
     }
@@ -299,7 +296,7 @@ impl State {
     /// Releases all reserves because the disk is full. Returns whether there were any.
     fn release(&self) -> bool {
         let mut released = false;
-        let reserves = self.reserves();
+        let reserves = self.reserves.lock();
         for reserve in reserves.iter() {
             let path = reserve.path().display().to_string();
             match reserve.release() {
@@ -335,7 +332,7 @@ impl State {
     fn make(&self) -> bool {
         let mut missing = false;
         let mut is_rejected = false;
-        let reserves = self.reserves();
+        let reserves = self.reserves.lock();
         for reserve in reserves.iter() {
             let path = reserve.path();
             match reserve.make() {

@@ -62,7 +62,7 @@ fn the_recovery_part_is_given_up_without_making_the_disk_full() {
     let path = directory.path();
     let (reserve, _thread) = DiskReserve::open(path, path, 1, 0);
     let state = &reserve.state;
-    let reserve_mib = || state.reserves()[0].file_bytes() >> 20;
+    let reserve_mib = || state.reserves.lock()[0].file_bytes() >> 20;
     state.make();
     state.checkpoint_recovery_bytes.store(20 << 20, SeqCst);
     state.resize();

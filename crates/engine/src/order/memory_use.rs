@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 
 use cored_store::types::{LaneId, Position};
+use parking_lot::Mutex;
 
 use super::cache_padded::CachePadded;
 use crate::memory;
@@ -154,11 +154,11 @@ impl MemoryUse {
     }
 
     pub(crate) fn note_rejected_entry(&self, entry: RejectedEntry) {
-        *self.rejected_entry.lock().unwrap_or_else(PoisonError::into_inner) = Some(entry);
+        *self.rejected_entry.lock() = Some(entry);
     }
 
     pub(crate) fn take_rejected_entry(&self) -> Option<RejectedEntry> {
-        self.rejected_entry.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.rejected_entry.lock().take()
     }
 
     pub(crate) fn forwarded_bytes_max(&self) -> usize {
@@ -186,12 +186,12 @@ impl MemoryUse {
         self.smallest_bytes_max.store(budgets.smallest_bytes, Relaxed);
         self.is_assumed.store(budgets.is_assumed, Relaxed);
         self.lead_bytes.store(budgets.lead_bytes, Relaxed);
-        *self.reported.lock().unwrap_or_else(PoisonError::into_inner) = budgets.reported;
+        *self.reported.lock() = budgets.reported;
     }
 
     /// The budget for stored data that `member` has reported.
     pub(crate) fn budget_of(&self, member: u64) -> Option<u64> {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner).get(&member).copied()
+        self.reported.lock().get(&member).copied()
     }
 
     /// See [`Budgets::is_assumed`].
@@ -257,13 +257,12 @@ impl MemoryUse {
     /// Whether this leader sends `member` no entries, because the stored data does not fit there.
     #[inline]
     pub(crate) fn leaves_behind(&self, member: u64) -> bool {
-        self.has_left_behind.load(Relaxed)
-            && self.left_behind.lock().unwrap_or_else(PoisonError::into_inner).contains(&member)
+        self.has_left_behind.load(Relaxed) && self.left_behind.lock().contains(&member)
     }
 
     /// Replaces the members that are left behind, and returns the previous ones.
     pub(crate) fn leave_behind(&self, members: BTreeSet<u64>) -> BTreeSet<u64> {
-        let mut left_behind = self.left_behind.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left_behind = self.left_behind.lock();
         self.has_left_behind.store(!members.is_empty(), Relaxed);
         std::mem::replace(&mut left_behind, members)
     }

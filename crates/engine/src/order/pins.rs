@@ -7,9 +7,10 @@
 //! collect them is to remove them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 
 use cored_store::types::Revision;
+use parking_lot::Mutex;
 
 /// Keeps a revision readable until the last clone is dropped, or it is revoked.
 pub type Pin = Arc<Revision>;
@@ -54,7 +55,7 @@ impl PinState {
 impl Pins {
     /// Keeps all versions visible at revision `at`. Returns `None` if some may already be removed.
     pub fn pin(&self, at: Revision) -> Option<Pin> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if at < state.collected {
             return None;
         }
@@ -63,7 +64,7 @@ impl Pins {
 
     /// Keeps all history that has not been compacted yet.
     pub fn pin_history(&self) -> Pin {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let compacted = state.compacted;
         assert!(state.collected <= compacted, "history was collected before its compaction");
         state.add_reader(compacted)
@@ -72,7 +73,7 @@ impl Pins {
     /// Like [`Pins::pin`], but the pin is never revoked. It replaces the previous checkpoint's pin,
     /// since only one checkpoint is in progress at a time.
     pub fn pin_for_checkpoint(&self, at: Revision) -> Option<Pin> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if at < state.collected {
             return None;
         }
@@ -84,7 +85,7 @@ impl Pins {
     /// Whether a reader's pin at `at` was revoked. A shard must check this directly before each
     /// read at `at`, because it may have collected garbage since the previous read.
     pub fn is_revoked(&self, at: Revision) -> bool {
-        at < self.lock().collected
+        at < self.0.lock().collected
     }
 
     /// Returns whether the store may grow to `bytes`. A negative quota means no limit.
@@ -102,7 +103,7 @@ impl Pins {
     /// If pins have kept garbage from being collected, revokes the readers' pins below the latest
     /// compaction. Returns whether there is such garbage.
     pub fn give_way(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.cores_behind > 0 && state.collected < state.compacted {
             let compacted = state.compacted;
             state.collected = compacted;
@@ -114,7 +115,7 @@ impl Pins {
     /// Records whether a core or a checkpoint still has garbage because of a pin. This increments
     /// or decrements a count, so call it only when `is_behind` changes.
     pub fn set_behind(&self, is_behind: bool) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if is_behind {
             state.cores_behind += 1;
         } else {
@@ -127,7 +128,7 @@ impl Pins {
     /// lowest pin. From now on, [`Pins::pin`] rejects revisions below the returned one. `upto` must
     /// be the caller's compaction revision, which is recorded for `give_way`.
     pub fn limit_collection(&self, upto: Revision) -> Revision {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.compacted = state.compacted.max(upto);
         while let Some(first) = state.readers.first_entry()
             && first.get().strong_count() == 0
@@ -143,10 +144,6 @@ impl Pins {
         }
         state.collected = state.collected.max(limit);
         limit
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PinState> {
-        self.0.lock().expect("nothing panics while it holds the lock")
     }
 }
 

@@ -6,9 +6,9 @@
 //! or reset.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Mutex, PoisonError};
 
 use cored_store::types::LaneId;
+use parking_lot::Mutex;
 
 use crate::lane::Cut;
 
@@ -70,11 +70,11 @@ impl RoleChanges {
     }
 
     pub fn set_cut(&self, lane: LaneId, cut: Cut) {
-        self.cuts.lock().unwrap_or_else(PoisonError::into_inner)[usize::from(lane.0)] = cut;
+        self.cuts.lock()[usize::from(lane.0)] = cut;
     }
 
     pub fn cuts(&self) -> Vec<Cut> {
-        self.cuts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cuts.lock().clone()
     }
 }
 

@@ -8,13 +8,14 @@
 //! `Order` also holds the epoch that this member serves, that is, leads. It also gives access to
 //! the other state that the cores share.
 
+use std::sync::Arc;
 use std::sync::atomic::{
     AtomicI64, AtomicU64,
     Ordering::{Relaxed, SeqCst},
 };
-use std::sync::{Arc, Mutex};
 
 use cored_store::types::{CoreId, Position, Revision};
+use parking_lot::Mutex;
 
 use super::activity::Activity;
 use super::cache_padded::CachePadded;
@@ -280,7 +281,7 @@ impl Order {
 
     /// The start of the feed of control records. Each core takes it once.
     pub fn take_feed(&self) -> Feed {
-        self.feeds.lock().expect("nothing panics with the lock").pop().expect("one for each core")
+        self.feeds.lock().pop().expect("one for each core")
     }
 
     /// Called when a leader steps down. Resets the counter to W, up to which all cores have applied

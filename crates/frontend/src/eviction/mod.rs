@@ -19,11 +19,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use atomic_waker::AtomicWaker;
+use parking_lot::Mutex;
 
 use super::footprint::Footprint;
 
@@ -115,7 +116,7 @@ impl ClientMemory {
     /// member's n connections.
     pub fn relieve(&self, relief: Relief) {
         let slot = &self.cores[self.core];
-        *slot.request.lock().expect("never poisoned") = Some(relief);
+        *slot.request.lock() = Some(relief);
         slot.has_request.store(true, Relaxed);
         slot.waker.wake();
     }
@@ -123,13 +124,13 @@ impl ClientMemory {
     /// Publishes this core's holdings. Returns those of all cores, unless some are missing and this
     /// is the first request. A core that stalls thus delays the others only once.
     fn exchange(&self, own: Option<Vec<Holding>>) -> Option<Vec<Holding>> {
-        let mut published = self.cores[self.core].holdings.lock().expect("never poisoned");
+        let mut published = self.cores[self.core].holdings.lock();
         let is_first = std::mem::replace(&mut *published, own).is_none();
         published.as_ref()?;
         drop(published);
         let mut all = Vec::new();
         for slot in self.cores.iter() {
-            match &*slot.holdings.lock().expect("never poisoned") {
+            match &*slot.holdings.lock() {
                 Some(holdings) => all.extend_from_slice(holdings),
                 None if is_first => return None,
                 None => {}
@@ -173,7 +174,7 @@ impl Registry {
     #[cold]
     fn carry_out_request(&self) {
         self.slot().has_request.store(false, Relaxed);
-        let request = self.slot().request.lock().expect("never poisoned").take();
+        let request = self.slot().request.lock().take();
         if let Some(relief) = request {
             self.apply(relief);
         }

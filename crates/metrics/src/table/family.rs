@@ -1,7 +1,7 @@
 //! The ways in which a row of the table turns the cores' values into samples.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use cored_proto::{CODE_NAMES, Kind, Method};
 use cored_store::standby::{State, is_fence};
@@ -221,7 +221,7 @@ impl Family<'_> {
 
     pub fn alarms(&mut self) {
         for core in self.cores {
-            for alarm in &*core.alarms.lock().unwrap_or_else(PoisonError::into_inner) {
+            for alarm in &*core.alarms.lock() {
                 let kind = if is_fence(alarm) { "FENCED" } else { alarm.alarm().as_str_name() };
                 self.sample(&[("alarm_type", kind), ("server_id", &id(alarm.member_id))], 1.0);
             }

@@ -6,11 +6,12 @@
 
 mod family;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_proto::Method;
 use cored_proto::etcdserverpb::AlarmMember;
+use parking_lot::Mutex;
 
 use super::histogram::{self, Histogram};
 use super::waits::{DelayedRequests, Wait};

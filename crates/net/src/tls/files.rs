@@ -5,9 +5,10 @@ use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use cored_config::tls::Pair;
+use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -35,7 +36,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
     if path.is_file() {
         return fs::read(path).map_err(failed);
     }
-    let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut pipes = PIPES.lock();
     if !pipes.contains_key(path) {
         pipes.insert(path.to_owned(), fs::read(path).map_err(failed)?);
     }

@@ -2,9 +2,10 @@
 //! reloads the files if they have changed. If the new files are unusable, the old configuration
 //! stays in effect.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use cored_config::tls::Tls;
+use parking_lot::Mutex;
 use rustls::pki_types::UnixTime;
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls::server::{Acceptor, ProducesTickets};
@@ -68,7 +69,7 @@ impl Server {
 
     /// Creates a connection, after reloading any changed files.
     pub(super) fn accept(&self) -> Result<ServerConnection, rustls::Error> {
-        let mut loaded = self.loaded.lock().expect("never poisoned");
+        let mut loaded = self.loaded.lock();
         if stamps(&self.tls) != loaded.stamps {
             match load(&self.tls, self.protocols, &self.tickets) {
                 Ok(new) => {
@@ -94,7 +95,7 @@ impl Server {
         &self,
         connection: &ServerConnection,
     ) -> Result<Option<Arc<str>>, rustls::Error> {
-        let clients = self.loaded.lock().expect("never poisoned").clients.clone();
+        let clients = self.loaded.lock().clients.clone();
         let Some(clients) = clients else { return Ok(None) };
         let shown = connection.peer_certificates().and_then(<[_]>::split_first);
         let (certificate, others) = shown.ok_or(rustls::Error::NoCertificatesPresented)?;

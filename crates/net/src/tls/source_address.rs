@@ -13,11 +13,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, ToSocketAddrs as _};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, digest};
+use parking_lot::{Condvar, Mutex};
 
 use super::certificate::Certificate;
 use super::fault::{CertificateFault, Check, list};
@@ -127,7 +128,7 @@ impl Lookups {
     ) -> Outcome {
         let began = Instant::now();
         let mut look_up = Some(look_up);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let reason = loop {
             if state.outcomes.get(&key).is_some_and(|(at, _)| *at > began) {
                 return state.outcomes[&key].1.clone();
@@ -150,8 +151,7 @@ impl Lookups {
             if left.is_zero() {
                 break "DNS has not responded yet";
             }
-            state =
-                self.finished.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            self.finished.wait_for(&mut state, left);
         };
         match state.outcomes.get(&key) {
             Some((at, outcome)) if at.elapsed() < OUTCOME_LIFETIME => outcome.clone(),
@@ -160,7 +160,7 @@ impl Lookups {
     }
 
     fn finish(&self, key: Key, outcome: Outcome) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.outcomes.len() >= OUTCOMES_MAX {
             let oldest = state.outcomes.values().map(|(at, _)| *at).min();
             state.outcomes.retain(|_, (at, _)| Some(*at) != oldest);
@@ -168,10 +168,6 @@ impl Lookups {
         state.pending.remove(&key.address);
         state.outcomes.insert(key, (Instant::now(), outcome));
         self.finished.notify_all();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -300,7 +296,7 @@ mod tests {
         let (outcome, sender) = stall(&lookups, key(1, "a"));
         assert_eq!(outcome, unchecked);
         drop(sender);
-        drop(lookups.finished.wait_while(lookups.lock(), |it| !it.pending.is_empty()));
+        lookups.finished.wait_while(&mut lookups.state.lock(), |it| !it.pending.is_empty());
         let retries = [key(1, "a"), key(1, "b"), key(2, "a")].map(|key| stall(&lookups, key));
         assert_eq!(retries.map(|(outcome, _)| outcome), [Ok(()), unchecked.clone(), unchecked]);
     }
@@ -317,7 +313,7 @@ mod tests {
         let lookups = Arc::<Lookups>::default();
         let _stalled: Vec<_> =
             (0..2 * PENDING_MAX).map(|at| stall(&lookups, key(1, &at.to_string()))).collect();
-        assert_eq!(lookups.lock().pending.len(), 1);
+        assert_eq!(lookups.state.lock().pending.len(), 1);
         assert_eq!(lookups.run(key(2, "a"), LONG, || Ok(())), Ok(()));
     }
 
@@ -327,6 +323,6 @@ mod tests {
         for at in 0..OUTCOMES_MAX + 9 {
             lookups.finish(key(1, &at.to_string()), Ok(()));
         }
-        assert!(lookups.lock().outcomes.len() <= OUTCOMES_MAX);
+        assert!(lookups.state.lock().outcomes.len() <= OUTCOMES_MAX);
     }
 }

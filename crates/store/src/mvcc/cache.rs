@@ -10,9 +10,10 @@
 
 use std::fmt;
 use std::hash::BuildHasher;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use foldhash::fast::FixedState;
+use parking_lot::RwLock;
 use quick_cache::Weighter;
 use quick_cache::sync::DefaultLifecycle;
 use quick_cache::unsync::Cache;
@@ -87,8 +88,8 @@ impl ValueCache {
         let partition = self.values.of(id);
         for _ in 0..LOCK_ATTEMPTS {
             match partition.try_read() {
-                Ok(partition) => return partition.get(&id).cloned(),
-                Err(_) => std::hint::spin_loop(),
+                Some(partition) => return partition.get(&id).cloned(),
+                None => std::hint::spin_loop(),
             }
         }
         None
@@ -96,7 +97,7 @@ impl ValueCache {
 
     /// A lookup that waits for the lock, and does not count as a use for the eviction policy.
     pub(super) fn peek(&self, value: &StoredValue) -> Option<Arc<[u8]>> {
-        read(self.values.of(value.id())).peek(&value.id()).cloned()
+        self.values.of(value.id()).read().peek(&value.id()).cloned()
     }
 
     /// Does nothing if `bytes` exceed a partition's capacity.
@@ -106,7 +107,7 @@ impl ValueCache {
 
     /// The hashes of the extents of `value`. Waits for the lock.
     pub(super) fn hashes(&self, value: &StoredValue) -> Option<Arc<[u8]>> {
-        read(self.hashes.of(value.id())).get(&value.id()).cloned()
+        self.hashes.of(value.id()).read().get(&value.id()).cloned()
     }
 
     pub(super) fn insert_hashes(&self, value: &StoredValue, hashes: Arc<[u8]>) {
@@ -154,7 +155,7 @@ impl Partitions {
     }
 
     fn sum(&self, measure: impl Fn(&Partition) -> u64) -> u64 {
-        self.0.iter().map(|partition| measure(&read(partition))).sum()
+        self.0.iter().map(|partition| measure(&partition.read())).sum()
     }
 
     fn insert(&self, id: ValueId, bytes: Arc<[u8]>) {
@@ -172,14 +173,10 @@ fn empty_partition(capacity_bytes: u64) -> Partition {
     Cache::with(capacity_bytes, Memory, FixedState::default(), DefaultLifecycle::default())
 }
 
-fn read(partition: &RwLock<Partition>) -> RwLockReadGuard<'_, Partition> {
-    partition.read().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Applies a change, and shrinks the tables if they now occupy more than the remaining entries are
 /// charged. Every change goes through here, because even an insertion can evict most of the entries.
 fn change<T>(partition: &RwLock<Partition>, apply: impl FnOnce(&mut Partition) -> T) -> T {
-    let mut partition = partition.write().unwrap_or_else(PoisonError::into_inner);
+    let mut partition = partition.write();
     let result = apply(&mut partition);
     if table_bytes(&partition) > charged_table_bytes(&partition) + SMALL_TABLES_BYTES {
         rebuild(&mut partition);

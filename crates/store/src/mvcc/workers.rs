@@ -6,8 +6,10 @@
 //! so a single thread adds them. The engine chooses the number of threads for each build.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Threads that help the one that builds a checkpoint.
 pub trait ThreadPool: fmt::Debug + Send + Sync {
@@ -54,10 +56,10 @@ impl Workers {
                 let number = next.fetch_add(1, Relaxed);
                 let Some(task) = tasks.get(number) else { return };
                 let result = each(task);
-                results.lock().unwrap_or_else(PoisonError::into_inner).push((number, result));
+                results.lock().push((number, result));
             }
         });
-        let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut results = results.into_inner();
         results.sort_unstable_by_key(|(number, _)| *number);
         results.into_iter().map(|(_, result)| result).collect()
     }

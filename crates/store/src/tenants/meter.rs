@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::ops::Index;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::{KINDS, Kind, PREFIX_KINDS, rejection};
 
@@ -25,7 +26,7 @@ pub struct MeterTable(Mutex<BTreeMap<Bytes, Weak<Meters>>>);
 
 impl MeterTable {
     pub fn of(&self, subject: &[u8]) -> Arc<Meters> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if let Some(meters) = all.get(subject).and_then(Weak::upgrade) {
             return meters;
         }
@@ -131,10 +132,6 @@ impl Meter {
         self.due_ns.store(0, Relaxed);
         self.renewals_due_ns.store(0, Relaxed);
     }
-
-    fn recounts(&self) -> MutexGuard<'_, Recounts> {
-        self.recounts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// One shard's count of its keys under a prefix, until this is dropped. The corrections of
@@ -146,7 +143,7 @@ pub struct Recount(Arc<Meters>);
 impl Recount {
     pub(crate) fn begin(meters: &Arc<Meters>) -> Recount {
         for kind in PREFIX_KINDS {
-            meters[kind].recounts().running += 1;
+            meters[kind].recounts.lock().running += 1;
         }
         Recount(Arc::clone(meters))
     }
@@ -159,7 +156,7 @@ impl Recount {
     }
 
     pub(crate) fn correct(&self, kind: Kind, amount: i64) {
-        self.0[kind].recounts().correction += amount;
+        self.0[kind].recounts.lock().correction += amount;
     }
 }
 
@@ -167,7 +164,7 @@ impl Drop for Recount {
     fn drop(&mut self) {
         for kind in PREFIX_KINDS {
             let meter = &self.0[kind];
-            let mut recounts = meter.recounts();
+            let mut recounts = meter.recounts.lock();
             recounts.running -= 1;
             if recounts.running == 0 {
                 meter.add(std::mem::take(&mut recounts.correction));

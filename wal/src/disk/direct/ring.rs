@@ -6,11 +6,12 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use io_uring::{IoUring, Probe, opcode, squeue, types};
+use parking_lot::Mutex;
 
 use super::operation::{Backend, CREATE_FLAGS, FILE_MODE, Operation};
 
@@ -66,12 +67,8 @@ impl Rings {
 
     /// Returns `None` if all are in use.
     pub(super) fn lend(&self) -> Option<Ring> {
-        let instance = Some(self.unused().pop()?);
+        let instance = Some(self.0.lock().pop()?);
         Some(Ring { instance, lender: self.clone(), in_flight: 0, rejected_since: None })
-    }
-
-    fn unused(&self) -> MutexGuard<'_, Vec<Instance>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -95,7 +92,7 @@ impl Drop for Ring {
     fn drop(&mut self) {
         // The next log must not receive this one's completions.
         if self.in_flight == 0 {
-            self.lender.unused().extend(self.instance.take());
+            self.lender.0.lock().extend(self.instance.take());
         }
     }
 }

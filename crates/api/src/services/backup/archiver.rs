@@ -3,12 +3,12 @@
 //! From cluster version 0.9 on, each report is replicated, so all members expect that archiver until an
 //! operator gives it up. Before that, only the member that receives a report does, until it restarts.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use cored_engine::request::Request;
 use cored_proto::coredpb;
 use cored_store::redo::ArchiverReport;
+use parking_lot::Mutex;
 
 use crate::Api;
 use crate::call::Call;
@@ -30,23 +30,19 @@ pub struct ArchiveReports {
 impl ArchiveReports {
     pub fn report(&self, behind: Duration) {
         if self.age().is_none_or(|age| behind <= age) {
-            *self.lock() = Some((Instant::now(), behind));
+            *self.best.lock() = Some((Instant::now(), behind));
         }
     }
 
     pub fn forget(&self) {
-        *self.lock() = None;
+        *self.best.lock() = None;
     }
 
     /// The time since the archive was last known to be up to date, or `None` without an archiver. It
     /// grows both while the archiver is behind and while it is silent.
     pub fn age(&self) -> Option<Duration> {
-        let (at, behind) = (*self.lock())?;
+        let (at, behind) = (*self.best.lock())?;
         Some(behind.saturating_add(at.elapsed()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
-        self.best.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

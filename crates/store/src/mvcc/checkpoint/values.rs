@@ -8,10 +8,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::super::cache::ValueCache;
 use super::super::stored_value::{StoredValue, ValueId};
@@ -141,16 +142,12 @@ struct SuppliedValue {
 impl Faults {
     /// Records that a value cannot be read.
     pub(super) fn add_lost(&self, corruption: Corruption) {
-        let mut repairs = self.lock();
+        let mut repairs = self.repairs.lock();
         if repairs.faulty.insert(corruption.file) {
             self.needs_repair.store(true, Relaxed);
         }
         repairs.bad_values.entry(corruption.file).or_insert(corruption);
         self.bad_value.get_or_init(|| corruption);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Repairs> {
-        self.repairs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -194,7 +191,7 @@ impl ValueReader<'_> {
             read => return read,
         };
         let faults = &self.checkpoint.faults;
-        if let Some(supplied) = faults.lock().supplied.get(&value.id()) {
+        if let Some(supplied) = faults.repairs.lock().supplied.get(&value.id()) {
             return Ok(supplied.bytes.clone());
         }
         faults.add_lost(corruption);
@@ -389,7 +386,7 @@ impl Checkpoint {
 
     /// Records that a part of `file` is corrupt, so that the next checkpoint replaces the file.
     pub fn report_faulty(&self, file: FileId) {
-        self.faults.lock().faulty.insert(file);
+        self.faults.repairs.lock().faulty.insert(file);
         self.request_repair();
     }
 
@@ -411,8 +408,8 @@ impl Checkpoint {
     /// `previous` until this checkpoint has replaced it, so the call must be repeated then.
     pub fn inherit_faults(&self, previous: &Checkpoint) {
         let remains = |file: &FileId| self.files.contains_key(file);
-        let old = previous.faults.lock();
-        let mut new = self.faults.lock();
+        let old = previous.faults.repairs.lock();
+        let mut new = self.faults.repairs.lock();
         new.faulty.extend(old.faulty.iter().filter(|file| remains(file)));
         // A file remains until its last value is repaired, which can take many checkpoints.
         let supplied = old.supplied.iter().filter(|(_, value)| self.is_still_lost(value));
@@ -433,13 +430,13 @@ impl Checkpoint {
 
     /// The memory of the values that peers have supplied, and that no checkpoint has stored yet.
     pub fn supplied_bytes(&self) -> usize {
-        let repairs = self.faults.lock();
+        let repairs = self.faults.repairs.lock();
         let bytes = |it: &SuppliedValue| it.key.len() + it.bytes.len() + REPAIR_OVERHEAD_BYTES;
         repairs.supplied.values().map(bytes).sum()
     }
 
     pub fn faulty_files(&self) -> BTreeSet<FileId> {
-        self.faults.lock().faulty.clone()
+        self.faults.repairs.lock().faulty.clone()
     }
 
     /// Returns the values in faulty files that this member cannot read, with their keys. Stops once
@@ -478,7 +475,7 @@ impl Checkpoint {
         }
         let (file, _) = self.locate(value.place);
         let supplied = SuppliedValue { file, key, version: value.version, bytes };
-        self.faults.lock().supplied.insert(value.id(), supplied);
+        self.faults.repairs.lock().supplied.insert(value.id(), supplied);
         true
     }
 }

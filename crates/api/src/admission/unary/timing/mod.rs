@@ -10,7 +10,6 @@ mod breakdown;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::PoisonError;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -283,7 +282,7 @@ impl Api {
             }
         }
         if request.took > slow_requests::DURATION_MIN {
-            let mut slow = self.metrics.slow.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut slow = self.metrics.slow.lock();
             noted.least = slow.add(interval, request);
             noted.interval = interval;
         }

@@ -85,7 +85,7 @@ impl Fixture {
         let latest = Revision(latest).into();
         let idle = ProgressSample::idle(self.at(ms));
         let sample = ProgressSample { taken: u64::MAX, latest, logged: 1, durable, ..idle };
-        self.core.progress.lock().expect("not poisoned").record(sample);
+        self.core.progress.lock().record(sample);
     }
 
     /// Puts a key. The request arrives at 10 ms, and its response is ready at `ended_ms`.

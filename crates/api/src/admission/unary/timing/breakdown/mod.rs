@@ -19,13 +19,13 @@
 //! The *gate* is the position that the request needs (R1, R4). The reply's revision tells it for a
 //! write of keys. Otherwise the earliest one that the request can have had is assumed.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cored_engine::request::Needs;
+use cored_metrics::CoreMetrics;
 use cored_metrics::progress::{ProgressSample, SAMPLE_INTERVAL};
 use cored_metrics::waits::{Wait, Waits};
-use cored_metrics::{CoreMetrics, Progress};
 use cored_store::types::{LaneId, Position};
 
 use crate::trace::RequestTrace;
@@ -56,7 +56,7 @@ impl<'a> Breakdown<'a> {
         let taken = self.first(self.own, |sample| sample.taken >= request.number);
         self.charge(Wait::Core, taken);
         let Some(taken) = taken else { return self.waits };
-        let mut delayed = self.own.delayed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut delayed = self.own.delayed.lock();
         let (waits, resumed) =
             delayed.take(request.number, self.ended).unwrap_or((Waits::default(), since));
         drop(delayed);
@@ -85,7 +85,7 @@ impl<'a> Breakdown<'a> {
         let processed = match gate {
             Some(gate) => self.first(owner, |sample| sample.latest >= gate),
             None => {
-                let progress = timeline(owner);
+                let progress = owner.progress.lock();
                 let Some(before) = progress.last(|sample| sample.at < from) else { return };
                 if before.at < from {
                     // Of several records at that time, the earlier ones may be durable already.
@@ -105,7 +105,7 @@ impl<'a> Breakdown<'a> {
         self.large_revision(owner, processed.watermark, gate);
         let is_durable = |sample: &ProgressSample| sample.durable >= processed.logged;
         self.until(Wait::Disk, owner, |sample| is_durable(sample) || sample.finished >= gate);
-        let is_alone = self.own.peers.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+        let is_alone = self.own.peers.lock().is_empty();
         // Alone, a durable record is unfinished only until other cores have applied it.
         let cause = if is_alone { Wait::Core } else { Wait::Quorum };
         self.until(cause, owner, |sample| sample.finished >= gate);
@@ -147,7 +147,7 @@ impl<'a> Breakdown<'a> {
             let logged = self.state(core, from).map_or(0, |sample| sample.logged);
             self.until(Wait::Disk, core, |sample| sample.durable >= logged);
         }
-        let behind = timeline(coordinator).last(|sample| sample.finished < gate);
+        let behind = coordinator.progress.lock().last(|sample| sample.finished < gate);
         let lag = behind.map_or(Wait::Quorum, |sample| sample.lag);
         self.until(lag, coordinator, |sample| sample.finished >= gate);
         self.charge(Wait::Core, None);
@@ -159,7 +159,7 @@ impl<'a> Breakdown<'a> {
 
     /// The time until the last large revision between `watermark` and `gate` is visible.
     fn large_revision(&mut self, core: &CoreMetrics, watermark: Position, gate: Position) {
-        let last = timeline(core).last(|sample| sample.large_revision <= gate.revision);
+        let last = core.progress.lock().last(|sample| sample.large_revision <= gate.revision);
         let Some(revision) = last.map(|sample| sample.large_revision) else { return };
         if watermark.revision < revision && revision <= gate.revision {
             let visible = self.visible(revision.into());
@@ -190,7 +190,7 @@ impl<'a> Breakdown<'a> {
             let from = self.at;
             self.skip_to(until);
             let waited = self.at - from;
-            let paused = timeline(self.own).paused(from..self.at).min(waited);
+            let paused = self.own.progress.lock().paused(from..self.at).min(waited);
             self.waits[cause] += waited - paused;
             self.waits[Wait::Core] += paused;
         }
@@ -205,11 +205,11 @@ impl<'a> Breakdown<'a> {
         core: &CoreMetrics,
         holds: impl Fn(&ProgressSample) -> bool,
     ) -> Option<ProgressSample> {
-        timeline(core).first(self.at, holds)
+        core.progress.lock().first(self.at, holds)
     }
 
     fn state(&self, core: &CoreMetrics, at: Instant) -> Option<ProgressSample> {
-        timeline(core).last(|sample| sample.at <= at)
+        core.progress.lock().last(|sample| sample.at <= at)
     }
 }
 
@@ -230,10 +230,6 @@ fn earliest_logging(since: Instant, taken: ProgressSample, resumed: Instant) -> 
     // A sample has the time of the last turn that shares it.
     let earliest = dequeued.max(resumed).checked_sub(SAMPLE_INTERVAL).unwrap_or(since);
     earliest.max(since)
-}
-
-fn timeline(core: &CoreMetrics) -> MutexGuard<'_, Progress> {
-    core.progress.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

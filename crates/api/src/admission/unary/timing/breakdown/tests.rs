@@ -23,7 +23,7 @@ impl Member {
         let states = [ProgressSample { leads, ..ProgressSample::idle(began) }; 2];
         let mut member = Member { cores: vec![Arc::default(), Arc::default()], states, began };
         if has_peers {
-            member.cores[0].peers.lock().unwrap().push(Arc::new(cored_metrics::Peer::new(2)));
+            member.cores[0].peers.lock().push(Arc::new(cored_metrics::Peer::new(2)));
         }
         member.turn(0, 0, |_| ());
         member.turn(1, 0, |_| ());
@@ -46,7 +46,7 @@ impl Member {
         self.states[core] =
             ProgressSample { at: self.time(ms), occupied_us: 0, ..self.states[core] };
         change(&mut self.states[core]);
-        timeline(&self.cores[core]).record(self.states[core]);
+        self.cores[core].progress.lock().record(self.states[core]);
     }
 
     fn dequeue(&mut self, requested: u64) {
@@ -66,7 +66,7 @@ impl Member {
     }
 
     fn delay(&self, number: u64, cause: Wait, from_ms: u64, to_ms: u64) {
-        let mut delayed = self.cores[0].delayed.lock().unwrap();
+        let mut delayed = self.cores[0].delayed.lock();
         delayed.begin(number, cause, self.time(from_ms));
         delayed.end(number, self.time(to_ms));
     }
@@ -175,7 +175,7 @@ fn a_pause_is_not_charged_to_a_write_that_completes_some_turns_later() {
     member.dequeue(0);
     member.log(12);
     for (from, to) in [(1, 5), (15, 95)] {
-        timeline(&member.cores[0]).record_pause(member.time(from)..member.time(to));
+        member.cores[0].progress.lock().record_pause(member.time(from)..member.time(to));
     }
     member.turn(1, 95, |it| it.occupied_us = 80_000);
     member.turn(1, 97, |it| it.durable = 1);
