@@ -34,6 +34,8 @@ pub struct Step {
     pub p99_ns: Option<u64>,
     /// Whether p99 was below the limit, the rate was reached, and all requests succeeded.
     pub holds: bool,
+    /// Why the rate does not hold, whatever its p99 is.
+    pub fault: Option<&'static str>,
     /// The load generator's CPU utilization, as a fraction of its threads' capacity.
     pub own_use: f64,
 }
@@ -46,7 +48,8 @@ impl fmt::Display for Step {
             f,
             "{rate} per second: p99 {p99} ms, {}",
             if self.holds { "held" } else { "not held" }
-        )
+        )?;
+        self.fault.map_or(Ok(()), |fault| write!(f, ": {fault}"))
     }
 }
 
@@ -78,23 +81,28 @@ impl Sweep {
         measured: &Measurements,
         has_failures: bool,
     ) -> Option<Step> {
-        // A failure refutes a rate, however few latencies were recorded.
-        if !has_failures && let Some(reason) = why_inconclusive(job, measured) {
+        if let Some(reason) = why_inconclusive(job, measured, has_failures) {
             let rate = grouped(rate_per_s as f64);
             self.inconclusive = Some(format!("stopped at {rate} per second: {reason}"));
             return None;
         }
         // Requests that were not sent in time count in the response times.
         let p99_ns = quantile_ns(&job.headline(&measured.record).response, 0.99);
-        let holds = !has_failures
-            && !measured.is_behind(job)
-            && p99_ns.is_some_and(|ns| u128::from(ns) < self.slo.as_nanos());
+        let fault = if has_failures {
+            Some("requests failed or events were missed")
+        } else if measured.is_behind(job) {
+            Some("the rate was not reached")
+        } else {
+            None
+        };
+        let holds =
+            fault.is_none() && p99_ns.is_some_and(|ns| u128::from(ns) < self.slo.as_nanos());
         let threads = f64::from(job.plan.threads);
         let own_use = match measured.spent {
             Some(spent) => spent.own.as_secs_f64() / spent.wall.as_secs_f64().max(1e-9) / threads,
             None => 0.0,
         };
-        let step = Step { rate_per_s, p99_ns, holds, own_use };
+        let step = Step { rate_per_s, p99_ns, holds, fault, own_use };
         self.steps.push(step);
         Some(step)
     }
@@ -184,15 +192,17 @@ impl Sweep {
     fn evidence(&self, rate_per_s: u64) -> String {
         let (held, failed) = self.runs(rate_per_s);
         let at_rate = self.steps.iter().filter(|step| step.rate_per_s == rate_per_s);
+        let fault = at_rate.clone().find_map(|step| step.fault);
+        let fault = fault.map(|fault| format!("; {fault}")).unwrap_or_default();
         let p99s: Vec<String> = at_rate.map(|step| milliseconds_or_dash(step.p99_ns)).collect();
-        format!("held in {held} of {} runs, p99 {} ms", held + failed, p99s.join(" and "))
+        format!("held in {held} of {} runs, p99 {} ms{fault}", held + failed, p99s.join(" and "))
     }
 
     pub fn json(&self) -> Value {
         let step = |step: &Step| {
             json!({
                 "rate": step.rate_per_s, "p99_ms": step.p99_ns.map(|ns| ns as f64 / 1e6),
-                "holds": step.holds, "own_use": step.own_use,
+                "holds": step.holds, "fault": step.fault, "own_use": step.own_use,
             })
         };
         json!({
@@ -203,7 +213,14 @@ impl Sweep {
     }
 }
 
-fn why_inconclusive(job: &Job, measured: &Measurements) -> Option<String> {
+fn why_inconclusive(job: &Job, measured: &Measurements, has_failures: bool) -> Option<String> {
+    if job.plan.invocation.has_no_space() {
+        return Some("the cluster has run out of space".to_owned());
+    }
+    // A failure refutes a rate, however few latencies were recorded.
+    if has_failures {
+        return None;
+    }
     // The events of one write are delayed together, so they count as one sample.
     let requests = job.requests(&measured.record).response.len();
     let samples = requests.min(job.headline(&measured.record).response.len());
@@ -228,7 +245,7 @@ mod tests {
         while let Some(rate_per_s) = sweep.next_rate() {
             let holds = holds(rate_per_s, sweep.steps.len());
             let p99_ns = Some(if holds { 2_000_000 } else { 30_000_000 });
-            sweep.steps.push(Step { rate_per_s, p99_ns, holds, own_use: 0.1 });
+            sweep.steps.push(Step { rate_per_s, p99_ns, holds, fault: None, own_use: 0.1 });
         }
         sweep
     }

@@ -142,7 +142,8 @@ fn a_load_stops_before_the_quota() {
 fn a_load_that_reaches_the_quota_stops_and_says_how_to_clear_the_alarm() {
     let server = server_with_quota(500_000);
     // The first write exceeds the quota, so no poll can prevent it.
-    for (flags, code) in [("--duration 1h", 1), ("--requests 3 --keep", 3)] {
+    let sweep = "--sweep --rate 2 --duration 1s --warmup 0s --keep";
+    for (flags, code) in [("--duration 1h", 1), ("--requests 3 --keep", 3), (sweep, 3)] {
         let line = format!("put --val-size 600000 {flags}");
         let (status, output) = Process::spawn(&mut loadgen(server.port(), &line)).end();
         assert_eq!(status.code(), Some(code), "{output}");

@@ -332,7 +332,9 @@ fn a_sweep_tells_a_rate_below_a_servers_limit_from_one_above() {
     // Every request is sent in time, but the server's queue grows to more than a second.
     assert_eq!(holds("--rate 3000 --duration 1s --clients 3000"), Some(false));
     // No request waits for a second, but most are never sent.
-    assert_eq!(holds("--rate 10000 --duration 200ms --clients 10"), Some(false));
+    let (holds, sweep) = first_step(faults, "put --rate 10000 --duration 200ms --clients 10");
+    assert_eq!(holds, Some(false));
+    assert_eq!(sweep.json()["runs"][0]["fault"], "the rate was not reached");
 }
 
 #[test]
