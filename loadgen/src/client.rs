@@ -49,6 +49,8 @@ pub struct Target {
     pub call_timeout: Option<Duration>,
     /// Whether the load stops when the cluster rejects a call for lack of space.
     pub stops_without_space: bool,
+    /// A fill then sends no further requests in any case, and reports how many keys have fit.
+    pub is_fill: bool,
     pub invocation: Arc<Invocation>,
 }
 
@@ -246,6 +248,8 @@ impl Caller {
             target.invocation.note_no_space();
             if target.stops_without_space {
                 target.invocation.stop_for(StopReason::NoSpace);
+            } else if target.is_fill {
+                target.invocation.stop.store(true, Ordering::Relaxed);
             }
         }
         reply

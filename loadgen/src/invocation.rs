@@ -26,7 +26,8 @@ pub enum StopReason {
 pub struct Invocation {
     /// A random ID, which gives the invocation a key prefix that nobody else uses.
     pub id: u32,
-    /// Once it is set, clients send no further requests. An error or a [`StopReason`] sets it.
+    /// Once it is set, clients send no further requests. A [`StopReason`] sets it, and so does
+    /// an error or the end of a fill that has run out of space.
     pub stop: Arc<AtomicBool>,
     stop_reason: OnceLock<StopReason>,
     /// Unary calls that are in flight or were abandoned. The server may still apply them.

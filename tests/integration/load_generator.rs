@@ -156,10 +156,11 @@ fn a_load_that_reaches_the_quota_stops_and_says_how_to_clear_the_alarm() {
 fn a_load_that_fills_the_memory_names_it_and_not_the_quota() {
     let server =
         Server::start_with(|command| _ = command.args(["--cores=1", "--memory-limit=67108864"]));
-    // The index gets 8 MiB, and these keys take 40.
-    let line = "fill --keys 10000 --key-size 4000 --fill-txn 10 --keep";
+    // The index gets 8 MiB, which is enough for about 2,000 of these keys.
+    let line = "fill --keys 20000 --key-size 4000 --fill-txn 10 --keep";
     let output = ctl::output(&mut loadgen(server.port(), line)).expect_err("the memory is full");
     assert!(output.contains("memory is full") && !output.contains("quota"), "{output}");
+    assert!(output.contains("\n1 × "), "the first rejection ends the fill: {output}");
     let written = output.lines().find_map(|line| line.strip_prefix("fill: keys"));
     let written = written.and_then(|cells| cells.split_whitespace().next()?.parse().ok());
     let all = json!({"key": b64("\0"), "range_end": b64("\0"), "count_only": true});

@@ -110,7 +110,7 @@ pub struct Args {
     pub key_prefix: String,
 
     /// Use the keys directly under --key-prefix, even if they exist, remove no keys or leases, and
-    /// do not stop at the quota. A later run finds the keys if it has --keep too, or only reads
+    /// do not stop before the quota. A later run finds the keys if it has --keep too, or only reads
     #[arg(long)]
     pub keep: bool,
 
@@ -504,6 +504,7 @@ impl Args {
             token: settings.token.clone(),
             call_timeout: if has_deadline { Some(self.call_timeout) } else { None },
             stops_without_space: !self.keep,
+            is_fill: self.workload == WorkloadName::Fill,
             invocation: Arc::clone(&self.invocation),
         })
     }
