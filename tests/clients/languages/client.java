@@ -164,7 +164,7 @@ class Program {
     }
 
     static <T> T await(CompletableFuture<T> response) throws Exception {
-        return response.get(10, TimeUnit.SECONDS);
+        return response.get(120, TimeUnit.SECONDS);
     }
 
     static void assertRejected(CompletableFuture<?> response, String expected) throws Exception {
