@@ -214,22 +214,9 @@ fn check_regular(name: &[u8], value: &[u8]) -> Result<(), MalformedHead> {
     }
 }
 
-/// Decodes the percent escapes in a path or another header value. Invalid ones stay as they are.
-pub fn percent_decoded(text: &[u8]) -> Vec<u8> {
-    percent_encoding::percent_decode(text).collect()
-}
-
 impl fmt::Debug for Head {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = String::from_utf8_lossy;
         f.debug_map().entries(self.iter().map(|(name, value)| (text(name), text(value)))).finish()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn an_escape_needs_two_hexadecimal_digits() {
-        assert_eq!(super::percent_decoded(b"%41%+1%4"), b"A%+1%4");
     }
 }

@@ -26,6 +26,6 @@ mod table;
 
 pub use connection::{Connection, ConnectionError, Inbox, NewRequest, PeerLimits, Suspended};
 pub use frame::{PREFACE, Reason};
-pub use head::{Head, RequestHead, TIMEOUT_HEADER, percent_decoded};
+pub use head::{Head, RequestHead, TIMEOUT_HEADER};
 pub use stream::{End, StreamReset};
 pub use table::StreamTable;

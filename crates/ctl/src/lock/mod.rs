@@ -58,7 +58,7 @@ pub struct Lock {
     #[arg(value_name = "NAME [-- COMMAND…]")]
     words: Vec<OsString>,
     /// Seconds until the lock is released if this process dies. It outlasts an outage of 70 % of that.
-    #[arg(long, value_parser = go::parse_int, default_value = "10")]
+    #[arg(long, value_parser = go::parse_seconds, default_value = "10")]
     ttl: i64,
 }
 
@@ -86,7 +86,7 @@ pub struct Elect {
     listen: bool,
     /// Seconds until another candidate takes over if this process dies. If its leadership cannot be
     /// renewed, this command fails before then.
-    #[arg(long, value_parser = go::parse_int, default_value = "60")]
+    #[arg(long, value_parser = go::parse_seconds, default_value = "60")]
     ttl: i64,
 }
 

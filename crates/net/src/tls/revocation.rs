@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use cored_config::tls::Tls;
+use parking_lot::Mutex;
 use rustls::CertificateError;
 use rustls::pki_types::CertificateDer;
 
@@ -25,10 +26,10 @@ impl Revoked {
     pub(super) fn load(tls: &Tls) -> Result<Revoked, Error> {
         let Some(path) = &tls.crl_file else { return Ok(Revoked::default()) };
         let list = List::at(path);
-        let _reading = list.reading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _reading = list.reading.lock();
         let revoked = Revoked(Arc::new(files::revoked_serials(path)?));
         if revoked != list.latest() {
-            *list.latest.lock().unwrap_or_else(PoisonError::into_inner) = revoked.clone();
+            *list.latest.lock() = revoked.clone();
             list.version.fetch_add(1, SeqCst);
         }
         Ok(revoked)
@@ -70,12 +71,12 @@ struct List {
 impl List {
     fn at(path: &Path) -> Arc<List> {
         static LISTS: Mutex<BTreeMap<PathBuf, Arc<List>>> = Mutex::new(BTreeMap::new());
-        let mut lists = LISTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lists = LISTS.lock();
         Arc::clone(lists.entry(path.to_owned()).or_default())
     }
 
     fn latest(&self) -> Revoked {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.latest.lock().clone()
     }
 }
 
