@@ -3,6 +3,7 @@
 //! and describes their contents.
 
 use std::fs::{self, File};
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::process::Command;
 
@@ -16,12 +17,8 @@ use crate::common::wait::wait_until;
 use crate::common::{self, Process, READY, Server, ServerSetup, ctl};
 use crate::old_data::{BEFORE, LATEST, NOW, extract, fixture};
 
-/// The minor versions of the releases that have a fixture.
-fn releases() -> Vec<u8> {
-    let found = Vec::from_iter((1..=LATEST).filter(|it| fixture(*it, "cluster.tar.gz").exists()));
-    assert!(found.contains(&6) && found.contains(&LATEST), "a fixture is missing: {found:?}");
-    found
-}
+/// The minor versions of the releases that have an archive and a backup with users.
+const RELEASES: RangeInclusive<u8> = 2..=LATEST;
 
 fn unpack(minor: u8) -> tempfile::TempDir {
     println!("0.{minor}");
@@ -110,7 +107,7 @@ fn a_stopped_cluster_starts() {
         return;
     }
     let _lock = lock_peer_urls();
-    for minor in releases().into_iter().filter(|minor| *minor >= 3) {
+    for minor in 3..=LATEST {
         let directory = unpack(minor);
         let start = |at| {
             let (mut command, port) = member(directory.path(), at);
@@ -133,7 +130,7 @@ fn an_archive_is_restored() {
     if common::skips_other_server() {
         return;
     }
-    for minor in releases() {
+    for minor in RELEASES {
         let directory = unpack(minor);
         let archive = &directory.path().join("archive");
         verify(archive).expect("it is intact");
@@ -185,7 +182,7 @@ fn a_backup_has_its_users() {
     if common::skips_other_server() {
         return;
     }
-    for minor in releases() {
+    for minor in RELEASES {
         let directory = unpack(minor);
         let place = ServerSetup::new();
         let mut restore = Command::new(ctl::binary());
