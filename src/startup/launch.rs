@@ -49,6 +49,9 @@ pub(super) fn launch(mut member: Assembled) -> Result<Running, Failure> {
         standby::watch_other_copies(&shared, member.events.sender.clone())
             .map_err(system("start the thread that looks for other copies"))?;
     }
+    let end_recorder = member.logs.record_ends(member.data_dir.path(), &shared.identity);
+    let end_recorder =
+        end_recorder.map_err(system("start the thread that records the WAL's end"))?;
     let mut background = Some(member.background);
     for (engine, log) in member.logs.into_cores(&cores::engine_settings(&shared)) {
         // Each of these lists has one element per core.
@@ -66,5 +69,12 @@ pub(super) fn launch(mut member: Assembled) -> Result<Running, Failure> {
         cores::start(thread, Arc::clone(&shared), setup, member.events.sender.clone());
     }
     let received = member.events.received;
-    Ok(Running { clients, shared, _data_dir: member.data_dir, _log_io: member.io.logs, received })
+    Ok(Running {
+        clients,
+        shared,
+        end_recorder,
+        _data_dir: member.data_dir,
+        _log_io: member.io.logs,
+        received,
+    })
 }

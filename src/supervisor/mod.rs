@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use cored_config::Url;
 use cored_disk::data_dir::DataDirectory;
+use cored_disk::logs::EndRecorder;
 use cored_engine::STOP_MS;
 use cored_wal::disk::direct::IoBackend;
 
@@ -33,6 +34,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(2 * STOP_MS);
 pub(crate) struct Running {
     pub clients: Clients,
     pub shared: Arc<Shared>,
+    pub end_recorder: EndRecorder,
     /// Locked until the member has stopped.
     pub _data_dir: DataDirectory,
     pub _log_io: IoBackend,
@@ -42,7 +44,7 @@ pub(crate) struct Running {
 /// Waits for the member to stop. A signal starts a graceful shutdown; a core's failure is returned
 /// immediately.
 pub(crate) fn supervise(mut member: Running) -> Result<(), Failure> {
-    let Running { clients, shared, received, .. } = &mut member;
+    let Running { clients, shared, end_recorder, received, .. } = &mut member;
     let mut serving = 0;
     let mut keys = 0;
     let mut running = shared.config.cores;
@@ -104,6 +106,7 @@ pub(crate) fn supervise(mut member: Running) -> Result<(), Failure> {
             Err(RecvTimeoutError::Disconnected) => unreachable!("{running} cores sent no `Ended`"),
         }
     }
+    end_recorder.finish();
     tracing::info!(data_dir = %shared.config.data_dir.display(), "closed the member");
     if restarts {
         return Err(restart_process(None));

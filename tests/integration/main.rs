@@ -42,6 +42,7 @@ mod leaks;
 mod load_generator;
 mod locks;
 mod log;
+mod log_ends;
 mod maintenance;
 mod memory_soak;
 mod moving_streams;

@@ -37,6 +37,13 @@ pub enum Error {
     },
     #[error("{file}: missing, though later segments exist")]
     Missing { file: String },
+    /// The log ends before [`Options::known_durable`](crate::Options::known_durable). Recovery stops
+    /// without modifying any segment.
+    #[error(
+        "{file}: the log ends at byte {offset_bytes}, before record {durable}, which was durable. \
+         Its end was erased, or the WAL is an older copy"
+    )]
+    Truncated { file: String, offset_bytes: u64, durable: u64 },
     /// The files belong to another cluster or member.
     #[error("{file}: belongs to {found}, this is {expected}")]
     Foreign { file: String, expected: Owner, found: Owner },

@@ -15,12 +15,12 @@ use cored_engine::lane::{LogRecord, describe};
 use cored_store::redo::Reader;
 use cored_store::types::{LaneId, Revision};
 use cored_wal::disk::direct::IoBackend;
-use cored_wal::{Error as LogError, Owner};
+use cored_wal::{Error as LogError, Owner, Sequence};
 
 use super::checkpoints::{DIRECTORY, manifest_file, published};
 use super::data_dir::{self, Identity};
 use super::file_system::OsFileSystem;
-use super::logs::{LogDirectory as _, WalDirectory};
+use super::logs::{LogDirectory as _, LogEnds, WalDirectory};
 use super::old_formats::read_any_manifest;
 use crate::Error;
 
@@ -63,7 +63,8 @@ pub fn dump(options: &Options, out: impl Write) -> Result<(), Error> {
     dump.checkpoints(&path.join(DIRECTORY));
     let inside = options.data_dir.join(WAL_DIR);
     let wal_dir = options.wal_dir.as_deref().unwrap_or(&inside);
-    if let Err(failure) = dump.logs(wal_dir, identity.as_ref(), options) {
+    let ends = identity.as_ref().map(|it| LogEnds::read(path, it)).unwrap_or_default();
+    if let Err(failure) = dump.logs(wal_dir, identity.as_ref(), &ends, options) {
         dump.fail("logs", failure);
     }
     // Standard output may be closed, for instance by `head`.
@@ -187,6 +188,7 @@ impl<W: Write> Dump<W> {
         &mut self,
         path: &Path,
         identity: Option<&Identity>,
+        ends: &LogEnds,
         options: &Options,
     ) -> Result<(), Error> {
         let current = identity.map_or(0..0, |identity| identity.logs.clone());
@@ -205,10 +207,10 @@ impl<W: Write> Dump<W> {
                 self.line(format_args!("log {log}: not in use, the next startup removes it"));
                 continue;
             }
-            let mut read = self.log(&disks, log, owner.unwrap_or_default(), options);
+            let mut read = self.log(&disks, log, owner.unwrap_or_default(), ends.of(log), options);
             if let (None, Err(LogError::Foreign { found, .. })) = (owner, &read) {
                 owner = Some(*found);
-                read = self.log(&disks, log, *found, options);
+                read = self.log(&disks, log, *found, ends.of(log), options);
             }
             if let Err(source) = read {
                 self.fail(&format!("log {log}"), Error::Log { log, source });
@@ -222,11 +224,12 @@ impl<W: Write> Dump<W> {
         disks: &WalDirectory,
         log: u16,
         owner: Owner,
+        known_durable: Sequence,
         options: &Options,
     ) -> Result<(), LogError> {
         // Lanes that have reached `options.from`.
         let mut begun = BTreeSet::new();
-        let read = disks.verify(log, owner, |record| {
+        let read = disks.verify(log, owner, known_durable, |record| {
             if options.lane.is_some_and(|lane| lane != record.lane) {
                 return;
             }

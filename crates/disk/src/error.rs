@@ -147,7 +147,9 @@ impl Error {
                 LogError::Unsupported { .. } => 10,
                 LogError::Foreign { .. } | LogError::WrongLog { .. } => 15,
                 LogError::NewerFormat { .. } => 16,
-                LogError::Corrupt { .. } | LogError::Missing { .. } => EXIT_CORRUPT,
+                LogError::Corrupt { .. }
+                | LogError::Missing { .. }
+                | LogError::Truncated { .. } => EXIT_CORRUPT,
                 _ => 20,
             },
             Error::Removed { .. } => 22,

@@ -41,7 +41,7 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummar
             }
         })?;
     }
-    let (records, bytes) = logs::verify(opened.identity(), wal_dir)?;
+    let (records, bytes) = logs::verify(opened.path(), opened.identity(), wal_dir)?;
     let (blocks, keys) = checkpoint.map_or((0, 0), |it| (it.blocks().len(), it.live()));
     let checkpoint = checkpoint.map(|it| it.at());
     Ok(DirectorySummary { cluster, member, checkpoint, blocks, keys, records, bytes })

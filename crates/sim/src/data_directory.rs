@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use cored_disk::Error;
 use cored_disk::checkpoints::Checkpoints;
 use cored_disk::data_dir::{self, Identity};
-use cored_disk::logs::{LogDirectory, Logs, Startup};
+use cored_disk::logs::{LogDirectory, LogEnds, Logs, Startup};
 use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::Options;
@@ -111,6 +111,7 @@ impl DataDirectory {
             fs: &self.fs,
             path: Path::new(MEMBER_DIR),
             identity: &mut identity,
+            ends: LogEnds::default(),
             state: input.state,
             checkpoint: input.checkpoint,
             cores: input.cores,

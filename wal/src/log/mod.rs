@@ -120,8 +120,8 @@ impl<D: Disk> Log<D> {
     /// On return, all these records are durable, and a discarded torn write cannot reappear.
     ///
     /// # Errors
-    /// - [`Error::Corrupt`], [`Error::Missing`] if records that were reported durable are lost.
-    ///   `visit` may already have been called. No segment is modified.
+    /// - [`Error::Corrupt`], [`Error::Missing`], [`Error::Truncated`] if records that were reported
+    ///   durable are lost. `visit` may already have been called. No segment is modified.
     /// - [`Error::Foreign`], [`Error::WrongLog`], [`Error::NewerFormat`] if the files are not ours.
     /// - [`Error::Options`] if the options contradict each other, or are too small for the carried
     ///   state.

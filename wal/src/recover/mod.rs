@@ -12,6 +12,8 @@
 //!
 //! - If any has `acked_through` ≥ the missing sequence, that record was reported durable and has
 //!   been lost. Recovery fails with [`Error::Corrupt`] and modifies nothing.
+//! - [`Options::known_durable`] counts like such a frame, and still exists if all of them are lost.
+//!   Recovery then fails with [`Error::Truncated`].
 //! - Otherwise nothing shows that the missing records were reported durable, and they count as a
 //!   torn write. If two writes were in flight, the later one may be complete; it is discarded along
 //!   with the earlier one.
@@ -173,6 +175,14 @@ pub(crate) fn recover<D: Disk>(
         }
     }
     tail.check_for_data_loss(&chain, &found, options)?;
+    if options.known_durable.0 >= chain.missing() {
+        let segment = found.headers.get(found.current).map_or(1, |header| header.segment);
+        return Err(Error::Truncated {
+            file: segment::file_name(options.log, segment),
+            offset_bytes: found.offset_bytes,
+            durable: options.known_durable.0,
+        });
+    }
     found.recovered.torn = tail.torn(options);
     found.recovered.latest = Sequence(chain.completed);
     let before = found.headers.iter().take(found.current).map(|header| header.segment_bytes);

@@ -4,7 +4,7 @@
 use std::thread;
 
 use cored_wal::testing::{Crash, MemoryDisk};
-use cored_wal::{Error, Options};
+use cored_wal::{BLOCK_BYTES, Error, Options, Sequence};
 
 use crate::model::{DATA, Model, corruption_location, open, options, written};
 
@@ -303,4 +303,24 @@ fn foreign_logs_are_rejected() {
     let mut other = options;
     other.log += 1;
     assert!(matches!(open(&disk, &other), Err(Error::WrongLog { .. })));
+}
+
+#[test]
+fn a_known_durable_record_shows_the_loss_of_any_suffix() {
+    let (disk, model, options) = sixty_four_kib();
+    let options = Options { known_durable: Sequence(model.acknowledged), ..options };
+    assert_eq!(open(&copy(&disk), &options).expect("intact").items, model.items);
+    let mut truncated = 0;
+    for segment in disk.segments().into_iter().rev() {
+        for offset in (BLOCK_BYTES..disk.content(segment).len()).step_by(512).rev() {
+            disk.edit(segment, |bytes| bytes[offset..].fill(0));
+            match open(&copy(&disk), &options) {
+                Ok(opened) => assert_eq!(opened.items, model.items, "{segment} at {offset}"),
+                Err(Error::Truncated { .. }) => truncated += 1,
+                Err(other) => panic!("{segment} at {offset}: {other}"),
+            }
+        }
+    }
+    assert!(truncated > 24, "only {truncated} losses");
+    assert!(matches!(open(&MemoryDisk::new(1), &options), Err(Error::Truncated { .. })));
 }

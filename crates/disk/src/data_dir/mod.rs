@@ -20,7 +20,7 @@ use cored_wal::disk::direct::FileLock;
 use cored_wal::disk::is_full;
 
 use super::checkpoints::Checkpoints;
-use super::logs::{self, Startup, WalDirectory};
+use super::logs::{self, LogEnds, Startup, WalDirectory};
 use super::{checkpoints, files};
 use crate::Error;
 use crate::file_system::{FileSystem as _, OsFileSystem};
@@ -228,6 +228,7 @@ impl DataDirectory {
             directory,
             fs: &OsFileSystem,
             path: &self.path,
+            ends: LogEnds::read(&self.path, &self.identity),
             identity: &mut self.identity,
             state,
             checkpoint,

@@ -3,6 +3,8 @@
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use cored_engine::lane::{Cut, LogRecord, LogRecordKind};
 use cored_engine::{Effects, Input};
@@ -18,6 +20,9 @@ pub struct CoreLog<D> {
     unpersisted: VecDeque<LoggedTurn>,
     /// When a turn last became durable, or [`CoreLog::note_progress`] was last called.
     progress_ms: u64,
+    /// A durable sequence that covers every turn that the engine knows to be durable. The
+    /// [`EndRecorder`](super::EndRecorder) reads it.
+    pub(super) durable_end: Arc<AtomicU64>,
 }
 
 struct LoggedTurn {
@@ -28,7 +33,8 @@ struct LoggedTurn {
 
 impl<D: Disk> CoreLog<D> {
     pub(super) fn new(log: Log<D>, retained: SegmentRetention) -> CoreLog<D> {
-        CoreLog { log, retained, unpersisted: VecDeque::new(), progress_ms: 0 }
+        let durable_end = Arc::new(AtomicU64::new(log.durable().0));
+        CoreLog { log, retained, unpersisted: VecDeque::new(), progress_ms: 0, durable_end }
     }
 
     /// Takes a turn's records from `fx`, and starts to write them. Never blocks.
@@ -68,6 +74,9 @@ impl<D: Disk> CoreLog<D> {
         while let Some(logged) = self.unpersisted.pop_front_if(|logged| logged.last <= durable) {
             latest = Some(logged.turn);
             self.progress_ms = now_ms;
+        }
+        if latest.is_some() {
+            self.durable_end.store(durable.0, Relaxed);
         }
         Ok(latest.map(Input::Persisted))
     }

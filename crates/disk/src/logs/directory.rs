@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Once};
 
 use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend, Medium};
-use cored_wal::{Disk, Log, Options, Owner, Record, RecoverySummary};
+use cored_wal::{Disk, Log, Options, Owner, Record, RecoverySummary, Sequence};
 
 use crate::Error;
 
@@ -30,9 +30,11 @@ pub trait LogDirectory: Sync {
         &self,
         log: u16,
         owner: Owner,
+        known_durable: Sequence,
         visit: impl FnMut(Record<'_>),
     ) -> Result<RecoverySummary, cored_wal::Error> {
-        Log::verify(self.disk(log)?, Options { log, owner, ..Options::default() }, visit)
+        let options = Options { log, owner, known_durable, ..Options::default() };
+        Log::verify(self.disk(log)?, options, visit)
     }
 }
 

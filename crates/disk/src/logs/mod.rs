@@ -18,11 +18,12 @@
 //! ```text
 //! startup     reads and rewrites the logs, and sets up the engines
 //! core_log    a running core's log              retention   which segments it still needs
-//! directory   the logs' files
+//! directory   the logs' files                   ends        how far they were durable
 //! ```
 
 mod core_log;
 mod directory;
+mod ends;
 mod replay_memory;
 mod retention;
 mod startup;
@@ -35,6 +36,8 @@ use cored_wal::disk::direct::IoBackend;
 
 pub use core_log::CoreLog;
 pub use directory::{LogDirectory, WalDirectory};
+pub(crate) use ends::LOG_ENDS;
+pub use ends::{EndRecorder, LogEnds};
 pub use startup::{Logs, Startup};
 
 use super::identity::Identity;
@@ -72,9 +75,9 @@ pub fn segment_bytes(cores: u16, checkpoint_wal_bytes: u64) -> u64 {
     (all / u64::from(cores)).next_multiple_of(1 << 20).max(SEGMENT_BYTES_MIN)
 }
 
-/// Reads the current generation without modifying it. Returns the number of records and their
-/// total size.
-pub fn verify(identity: &Identity, path: &Path) -> Result<(u64, u64), Error> {
+/// Reads the current generation in `path` without modifying it. `member` is the locked directory of
+/// `identity`. Returns the number of records and their total size.
+pub fn verify(member: &Path, identity: &Identity, path: &Path) -> Result<(u64, u64), Error> {
     let mut records = 0;
     let mut bytes = 0;
     if identity.logs.is_empty() && !path.exists() {
@@ -82,8 +85,9 @@ pub fn verify(identity: &Identity, path: &Path) -> Result<(u64, u64), Error> {
     }
     let directory = WalDirectory::open(path, IoBackend::Threads)?;
     startup::check_generation(&directory, identity)?;
+    let ends = LogEnds::read(member, identity);
     for log in identity.logs.clone() {
-        let read = directory.verify(log, identity.owner(), |_| ());
+        let read = directory.verify(log, identity.owner(), ends.of(log), |_| ());
         let read = read.map_err(|source| Error::Log { log, source })?;
         records += read.records;
         bytes += read.bytes;

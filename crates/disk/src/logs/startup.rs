@@ -1,6 +1,7 @@
 //! A member's startup, from its latest checkpoint and its logs to the [`Setup`] of each engine. It
 //! does not know whether the disks are real.
 
+use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,10 +14,11 @@ use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::probe::probe;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId};
-use cored_wal::{Log, Options, Record, RecoverySummary};
+use cored_wal::{Log, Options, Record, RecoverySummary, Sequence};
 
 use super::core_log::CoreLog;
 use super::directory::LogDirectory;
+use super::ends::{EndRecorder, LogEnds};
 use super::replay_memory::{LargeRevisions, ReplayMemory};
 use super::retention::SegmentRetention;
 use crate::Error;
@@ -33,6 +35,8 @@ pub struct Startup<'a, L> {
     pub path: &'a Path,
     /// The contents of its identity file. Startup keeps both equal.
     pub identity: &'a mut Identity,
+    /// How far its logs are known to have been durable.
+    pub ends: LogEnds,
     /// The state and the keys of the latest checkpoint.
     pub state: &'a CheckpointState,
     pub checkpoint: Option<&'a Arc<Checkpoint>>,
@@ -80,6 +84,8 @@ impl<L: LogDirectory> Startup<'_, L> {
         check_generation(self.directory, self.identity)?;
         let logs = if self.identity.logs.is_empty() {
             let logs = self.read(0..self.cores)?;
+            // An earlier copy of this directory may have had longer logs with the same IDs.
+            self.ends.remove(self.fs, self.path).map_err(Error::directory(self.path))?;
             self.switch(Identity { logs: 0..self.cores, ..self.identity.clone() })?;
             logs
         } else {
@@ -242,7 +248,8 @@ impl<L: LogDirectory> Startup<'_, L> {
     }
 
     fn options(&self, log: u16) -> Options {
-        Options { log, owner: self.identity.owner(), ..self.options.clone() }
+        let known_durable = self.ends.of(log);
+        Options { log, owner: self.identity.owner(), known_durable, ..self.options.clone() }
     }
 }
 
@@ -307,6 +314,12 @@ impl<D: cored_wal::Disk> Logs<D> {
         Ok(())
     }
 
+    /// Starts to record how far the logs are durable, in the `member` directory `path`.
+    pub fn record_ends(&self, path: &Path, identity: &Identity) -> io::Result<EndRecorder> {
+        let durable = self.open.iter().map(|log| Arc::clone(&log.durable_end)).collect();
+        EndRecorder::start(path, identity, durable)
+    }
+
     /// Gives each core its lanes and its log.
     pub fn into_cores(self, settings: &EngineSettings) -> Vec<(Setup, CoreLog<D>)> {
         let Logs { open, checkpoint, recovery: Recovery { start, lanes, .. }, used_bytes, .. } =
@@ -346,7 +359,7 @@ pub(super) fn check_generation(
         return Ok(());
     }
     for log in found {
-        let read = directory.verify(log, identity.owner(), |_| ());
+        let read = directory.verify(log, identity.owner(), Sequence(0), |_| ());
         let read = read.map_err(|source| Error::Log { log, source })?;
         if read.records + read.carries > 0 {
             return Err(Error::EarlierLogs { path });

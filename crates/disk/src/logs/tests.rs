@@ -182,3 +182,24 @@ fn new_logs_take_little_space_with_many_cores() {
         assert!(bytes <= mib_max << 20, "{bytes} bytes with {cores} cores");
     }
 }
+
+/// The second start has the same identity as the first, like another copy of a restored directory.
+#[test]
+fn the_recorded_ends_do_not_apply_to_new_logs_with_the_same_ids() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let config = config(directory.path(), "2");
+    let open = || DataDirectory::open_founding(&config).expect("ours");
+    let mut data_dir = open();
+    let new = data_dir.identity().clone();
+    vote(start(&mut data_dir, &config).expect("no logs"));
+    let logs = start(&mut data_dir, &config).expect("logs");
+    logs.record_ends(data_dir.path(), data_dir.identity()).expect("a thread").finish();
+    let ends = LogEnds::read(data_dir.path(), data_dir.identity());
+    assert_eq!([0, 1, 2].map(|log| ends.of(log).0), [1, 1, 0]);
+    drop((logs, data_dir));
+
+    fs::remove_dir_all(&config.wal_dir).expect("removed");
+    data_dir::write(&OsFileSystem, &config.member_dir(), &new).expect("written");
+    drop(start(&mut open(), &config).expect("no logs"));
+    drop(start(&mut open(), &config).expect("empty logs"));
+}

@@ -133,7 +133,7 @@ pub(crate) fn verify(data_dir: &Path, wal_dir: &Path) -> Result<Option<Directory
     } else {
         check_blocks(&directory, &old.manifest)?;
     }
-    let logs = logs::verify(locked.identity(), wal_dir)?;
+    let logs = logs::verify(locked.path(), locked.identity(), wal_dir)?;
     Ok(Some(summary(locked.identity(), &old.manifest, logs)))
 }
 

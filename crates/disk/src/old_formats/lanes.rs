@@ -91,7 +91,7 @@ pub(super) fn read(identity: &Identity, path: &Path, cuts: &[Cut]) -> Result<Old
         };
         let mut added = Ok(());
         let directory = directory.as_ref().expect("it has listed the log");
-        let read = directory.verify(log, identity.owner(), |record| {
+        let read = directory.verify(log, identity.owner(), cored_wal::Sequence(0), |record| {
             if added.is_ok() {
                 added = add(record.lane, record.kind, record.payload);
             }

@@ -285,6 +285,10 @@ fn keep(config: &Config, files: &DataFiles, name: &str) -> io::Result<Option<Old
         make_directory(&pending.join(MEMBER_DIR))?;
         move_into(&pending.join(MEMBER_DIR), &member.join(file))?;
     }
+    let ends = member.join(logs::LOG_ENDS);
+    if ends.exists() && pending.join(MEMBER_DIR).exists() {
+        move_into(&pending.join(MEMBER_DIR), &ends)?;
+    }
     for log in &files.logs {
         let path = config.wal_dir.join(log);
         make_directory(&pending.join(WAL_DIR))?;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use cored_disk::data_dir::{Identity, read_identity};
 use cored_disk::disk_reserve::DiskReserve;
 use cored_disk::file_system::OsFileSystem;
-use cored_disk::logs::{LogDirectory, Logs, Startup};
+use cored_disk::logs::{LogDirectory, LogEnds, Logs, Startup};
 use cored_engine::EngineSettings;
 use cored_engine::order::Order;
 use cored_engine::replay::CheckpointState;
@@ -69,6 +69,7 @@ impl Disks {
             fs: &OsFileSystem,
             path: self.path(),
             identity: &mut identity,
+            ends: LogEnds::default(),
             state: &CheckpointState::default(),
             checkpoint: None,
             cores,
