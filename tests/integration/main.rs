@@ -70,6 +70,7 @@ mod small_replicas;
 mod staging;
 mod standby_faults;
 mod standby_history;
+mod standby_secrets;
 mod standby_takeover;
 mod start_stop;
 mod status;

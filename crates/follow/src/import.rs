@@ -22,6 +22,8 @@ impl<E: Environment> Sink<()> for Replicator<'_, E> {
     /// request limit, their values have at most 24 MiB.
     const RECENT_REVISIONS: i64 = 16;
 
+    const NEEDS_USERS_FIRST: bool = true;
+
     fn revision(&self) -> Revision {
         self.revision
     }
@@ -76,8 +78,12 @@ impl<E: Environment> Sink<()> for Replicator<'_, E> {
         let mut revoked = Vec::new();
         for LeaseTtl { id, .. } in leases.into_iter().filter(|lease| lease.ttl_s == 0) {
             // Its keys are deleted by imported revisions, so the revocation must not take one itself.
-            let found =
-                self.request_engine(Request::LeaseTimeToLive { id, keys: true }).await?.body;
+            let request = Request::LeaseTimeToLive { id, keys: true };
+            let found = match self.request_engine(request).await {
+                // It has more keys than this member has the memory to list.
+                Err(Error::Own(request::Error::Rejected(TxnError::ResponseTooLarge))) => continue,
+                reply => reply?.body,
+            };
             if matches!(&found, ReplyBody::TimeToLive(TimeToLiveReply { keys, .. }) if keys.is_empty())
             {
                 self.request_engine(Request::LeaseRevoke { id, forbidden: Default::default() })

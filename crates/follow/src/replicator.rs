@@ -264,6 +264,9 @@ impl<'a, E: Environment> Replicator<'a, E> {
         let source = self.source;
         let polled = match work {
             Work::Apply(first) => {
+                let Some(first) = source.unless_lost(feed.clear(first, self)).await? else {
+                    return Ok(());
+                };
                 // The loss of the source must not cancel the import itself.
                 let batch = source.unless_lost(feed.prepare(first)).await?;
                 feed.deliver(batch, self).await?;

@@ -15,6 +15,7 @@
 //! Two errors are verdicts, which a new feed would repeat: [`Error::Compacted`] and
 //! [`Error::Diverged`].
 
+mod clearance;
 mod leases;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ use futures_lite::future::{or, poll_once};
 use prost::Message;
 
 use super::{Clock, Error, Remote};
+use clearance::Clearance;
 pub use leases::LeaseTtl;
 use leases::lease_ids;
 pub(crate) use leases::{LEASES_PER_BATCH, RECHECKED_PER_POLL};
@@ -76,6 +78,10 @@ pub trait Session: Remote + Clock {
 pub trait Sink<File> {
     /// How many of its last revisions a new feed reads again, for [`Sink::verify_revision`].
     const RECENT_REVISIONS: i64 = 0;
+
+    /// Whether it serves its copy to its [users](Sink::users), and so must know them before it gets a
+    /// revision. Such a sink passes each [`Work::Apply`] through [`Feed::clear`].
+    const NEEDS_USERS_FIRST: bool = false;
 
     /// The last revision that it has.
     fn revision(&self) -> Revision;
@@ -163,6 +169,7 @@ pub struct Feed<S: Session> {
     received: Vec<Changes>,
     /// Whether the watch has failed, after which it must not be read again.
     has_failed: bool,
+    clearance: Clearance,
     /// A revision that the source had at a Unix time, and that the sink lacked then.
     awaited: Option<(Revision, u64)>,
     /// The sink's leases.
@@ -177,7 +184,7 @@ pub struct Feed<S: Session> {
 
 impl<S: Session> Feed<S> {
     /// Fails unless the source continues the history of `sink`.
-    pub async fn open(mut session: S, sink: &mut impl Sink<S::File>) -> Result<Feed<S>, Error> {
+    pub async fn open<K: Sink<S::File>>(mut session: S, sink: &mut K) -> Result<Feed<S>, Error> {
         let opened_at = latest(&session, sink.revision()).await?;
         // The watch comes first, because the source may compact during a long verification.
         start_watch(&mut session, sink).await?;
@@ -198,6 +205,11 @@ impl<S: Session> Feed<S> {
             next_poll: session.now(),
             received: Vec::new(),
             has_failed: false,
+            clearance: Clearance::up_to(if K::NEEDS_USERS_FIRST {
+                sink.revision()
+            } else {
+                Revision(i64::MAX)
+            }),
             session,
             download: None,
             next_download: Duration::ZERO,
@@ -230,6 +242,9 @@ impl<S: Session> Feed<S> {
             due.await;
             Ok(Work::Poll)
         };
+        if self.clearance.awaits_poll {
+            return poll.await;
+        }
         or(poll, async { Ok(Work::Apply(self.next().await?)) }).await
     }
 
@@ -301,8 +316,8 @@ impl<S: Session> Feed<S> {
         Ok(())
     }
 
-    /// Applies the revisions that have arrived, without asking the source anything. A new lease counts
-    /// as ended, because its TTL is unknown.
+    /// Applies the cleared revisions that have arrived, without asking the source anything. A new lease
+    /// counts as ended, because its TTL is unknown.
     pub async fn close(mut self, sink: &mut impl Sink<S::File>) -> Result<(), Error> {
         loop {
             // The caller already has an error to report.
@@ -319,6 +334,7 @@ impl<S: Session> Feed<S> {
 
     /// Applies `first` in one batch with any revisions that have already arrived after it.
     async fn apply(&mut self, first: Changes, sink: &mut impl Sink<S::File>) -> Result<(), Error> {
+        self.clear_now(Revision(first.revision), sink).await?;
         let batch = self.prepare(first).await?;
         self.deliver(batch, sink).await
     }
@@ -345,13 +361,17 @@ impl<S: Session> Feed<S> {
         batch.filled
     }
 
-    /// Moves the revisions that have already arrived to `received`, up to the size of a batch.
+    /// Moves the cleared revisions that have already arrived to `received`, up to the size of a batch.
     async fn fill_batch(&mut self) -> Result<(), Error> {
         let size =
             |changes: &Changes| changes.events.iter().map(Message::encoded_len).sum::<usize>();
         let mut bytes: usize = self.received.iter().map(size).sum();
         while !self.has_failed && bytes < BATCH_BYTES && self.received.len() < BATCH_REVISIONS {
             let Some(changes) = poll_once(self.next()).await.transpose()? else { break };
+            if !self.clearance.covers(Revision(changes.revision)) {
+                self.clearance.held = Some(changes);
+                break;
+            }
             bytes += size(&changes);
             self.received.push(changes);
         }
@@ -360,6 +380,9 @@ impl<S: Session> Feed<S> {
 
     /// Cancel safe.
     async fn next(&mut self) -> Result<Changes, Error> {
+        if let Some(held) = self.clearance.held.take() {
+            return Ok(held);
+        }
         let next = self.session.next().await;
         self.has_failed = next.is_err();
         Ok(next?)
@@ -371,6 +394,7 @@ impl<S: Session> Feed<S> {
         let latest = latest(&self.session, sink.revision()).await?;
         self.poll_state(sink, RECHECKED_PER_POLL).await?;
         self.poll_users(sink, latest).await?;
+        self.clearance.awaits_poll = false;
         let mut caught_up_ms = None;
         for (revision, at_ms) in self.awaited.take().into_iter().chain([(latest, began_ms)]) {
             if sink.revision() >= revision {

@@ -117,7 +117,10 @@ impl<S: Session> Feed<S> {
             let why = format!("its snapshot at revision {revision} is not of its current state");
             return Err(call::Error::Broken(why).into());
         }
-        sink.take_snapshot(snapshot, pending.began_ms).await
+        let revision = snapshot.revision;
+        sink.take_snapshot(snapshot, pending.began_ms).await?;
+        self.clearance.extend_to(revision);
+        Ok(())
     }
 }
 
