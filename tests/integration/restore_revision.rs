@@ -94,3 +94,22 @@ fn a_restore_fails_if_the_clock_cannot_give_the_revision() {
     let error = ctl::output(&mut restore(&backup, &place)).expect_err("it is ahead of the clock");
     assert!(error.contains("check the clock") && !place.member().exists(), "{error}");
 }
+
+#[test]
+fn a_relative_bump_must_exceed_all_revisions_of_the_archive() {
+    let source = Server::start();
+    let point = source.put("key", "saved");
+    let directory = common::directory();
+    let archived = directory.path().join("archive");
+    let archiver = archive(&archived, source.port(), "Snapshot saved");
+    let seen = (0..3).map(|_| source.put("key", "lost")).max().expect("a revision");
+    crate::archive::restore(&archived, &[&format!("--revision={seen}")]).expect("archived");
+    stop(archiver);
+    let bumped = |by: i64| {
+        let flags = [format!("--revision={point}"), format!("--bump-revision={by}")];
+        try_restore(&archived, &[&flags[0], &flags[1], "--mark-compacted"])
+    };
+    let error = bumped(seen - point).err().expect("it would use a revision again");
+    assert!(error.contains(&format!("is not above {seen}")), "{error}");
+    assert_continues_above(&bumped(seen - point + 2).expect("restored").0, seen);
+}

@@ -385,6 +385,11 @@ impl Source {
         }
         if let Some(revision) = options.bump_to {
             new_revision::bump(highest_revision, revision)?;
+        } else if let Some(point) = &point
+            && options.bump_revision > 0
+        {
+            let revision = point.revision.saturating_add_unsigned(options.bump_revision);
+            new_revision::bump(highest_revision, revision)?;
         }
         let restored = restore::restore(file, point.as_ref(), stage.config(), &options)?;
         stage.commit()?;
