@@ -241,3 +241,23 @@ fn durations_take_days() {
     run(&server, "slow --since=1d", b"").expect("a duration");
     run(&server, "lock l --ttl=1d /bin/true", b"").expect("a duration");
 }
+
+#[test]
+fn a_name_in_a_pipe_cannot_pose_as_another_line() {
+    let server = start();
+    let name = "ann\nroot";
+    for (path, body) in [
+        ("/v3/auth/user/add", json!({ "name": name, "password": "pw" })),
+        ("/v3/auth/role/add", json!({ "name": name })),
+        ("/v3/lease/grant", json!({ "ID": 7, "TTL": 1000 })),
+        ("/v3/kv/put", json!({ "key": crate::common::http::b64(name), "lease": 7 })),
+    ] {
+        assert_eq!(server.call(path, &body).0, 200, "{path}");
+    }
+    for line in ["user list", "role list", "lease timetolive 7 --keys"] {
+        for (tool, shown) in [("coredctl", r#""ann\nroot""#), ("etcdctl", name)] {
+            let text = run_as(tool, &server, line, b"").expect(line);
+            assert!(text.contains(shown), "{tool} {line}: {text}");
+        }
+    }
+}

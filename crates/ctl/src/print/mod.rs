@@ -41,7 +41,7 @@ pub struct Printer {
     format: Format,
     hex: bool,
     value_only: bool,
-    /// Whether JSON has only the fields that etcdctl 3.7 knows.
+    /// Whether the output is etcdctl's. JSON then has only the fields that etcdctl 3.7 knows.
     pub is_etcdctl: bool,
     is_on_terminal: bool,
     /// Whether a person reads the output, so that control characters must be escaped.
@@ -122,14 +122,23 @@ impl Printer {
         }
     }
 
-    /// Formats a key or a name. On a terminal, it is quoted unless it is one plain word.
+    /// Whether a key or a name is quoted, unless it is one plain word. A pipe gets it as etcdctl prints
+    /// it, unless it could pose as another line or control a terminal. A NUL, which ends many ranges,
+    /// can do neither.
+    fn quotes(&self, word: &[u8]) -> bool {
+        let is_unsafe =
+            |c: char| c.is_control() && c != '\0' || matches!(c, '\u{2028}' | '\u{2029}');
+        self.is_on_terminal || !self.is_etcdctl && String::from_utf8_lossy(word).contains(is_unsafe)
+    }
+
+    /// Formats a key or a name.
     pub fn word(&self, word: &[u8]) -> Vec<u8> {
-        if self.is_on_terminal { readable::word(word).into_bytes() } else { word.to_vec() }
+        if self.quotes(word) { readable::word(word).into_bytes() } else { word.to_vec() }
     }
 
     /// Like [`Printer::word`], for text.
     pub fn name(&self, name: &str) -> String {
-        if self.is_on_terminal { readable::word(name.as_bytes()) } else { name.to_owned() }
+        if self.quotes(name.as_bytes()) { readable::word(name.as_bytes()) } else { name.to_owned() }
     }
 
     /// Prints keys with spaces between them.
@@ -289,9 +298,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_names_are_quoted_only_on_a_terminal() {
+    fn etcdctl_quotes_keys_and_names_only_on_a_terminal() {
         for (is_on_terminal, shown) in [(true, r#""a\nb c""#), (false, "a\nb c")] {
-            let out = Printer { is_on_terminal, ..Printer::new(Format::Simple, false) };
+            let out =
+                Printer { is_on_terminal, is_etcdctl: true, ..Printer::new(Format::Simple, false) };
             assert_eq!(out.word(b"a\nb c"), shown.as_bytes());
             assert_eq!(out.name("a\nb c"), shown);
         }
