@@ -1,4 +1,4 @@
-//! A member survives what a leader, a source or a client with more memory sends to it. The tests need
+//! A member survives what a leader, a source or a client with more memory sends to it. Most tests need
 //! permission to create a cgroup, which root usually has, and are skipped otherwise.
 
 use cored_proto::etcdserverpb as pb;
@@ -28,11 +28,15 @@ fn cgroup(name: &str) -> Option<Cgroup> {
 
 /// Puts keys of 10,000 bytes until they take `mb`. Returns the last revision.
 fn put_long_keys(port: u16, mb: usize) -> i64 {
+    put_leased_long_keys(port, mb, 0)
+}
+
+fn put_leased_long_keys(port: u16, mb: usize, lease: i64) -> i64 {
     let mut revision = 0;
     for txn in 0..mb {
         let put = |n: usize| {
             let key = format!("{txn:03}/{n:03}{}", "-".repeat(9993)).into();
-            let put = pb::PutRequest { key, ..<_>::default() };
+            let put = pb::PutRequest { key, lease, ..<_>::default() };
             pb::RequestOp { request: Some(Request::RequestPut(put)) }
         };
         let txn = pb::TxnRequest { success: (0..100).map(put).collect(), ..<_>::default() };
@@ -157,4 +161,38 @@ fn a_standby_stalls_once_it_is_full() {
     let standby = start_standby(&source, &cgroup);
     let last = put_long_keys(source.port(), 120);
     assert_stalls(standby, &cgroup, "its memory or its disk is full", last);
+}
+
+#[test]
+fn a_standby_names_its_memory_if_the_keys_of_a_revoked_lease_do_not_fit() {
+    let source = Server::start();
+    let standby = crate::standby_faults::standby(&[source.port()], &["--memory-limit=134217728"]);
+    let lease = json!({ "ID": 7, "TTL": 1000 });
+    assert_eq!(source.call("/v3/lease/grant", &lease).0, 200);
+    let filled = put_leased_long_keys(source.port(), 24, 7);
+    let port = standby.port();
+    wait_until("it has caught up", || status_at(port).is_some_and(|it| it.revision == filled));
+    assert_eq!(source.call("/v3/lease/revoke", &json!({ "ID": 7 })).0, 200);
+    // The reason must outlast the first attempt, which does not look at the lease.
+    let attempts = || standby.process.output.text().matches("following the source").count();
+    let before = attempts();
+    wait_until("it has retried", || {
+        let log = standby.process.output.text();
+        assert!(!log.contains("response is too large"), "{log}");
+        attempts() > before
+    });
+    wait_until("it says why it has stalled", || {
+        status_at(port).and_then(|it| it.reason).is_some_and(|it| it.contains("fit in memory"))
+    });
+}
+
+#[test]
+fn a_member_whose_keys_exceed_the_stated_limit_names_the_flag() {
+    let mut server = Server::start();
+    put_long_keys(server.port(), 64);
+    server.process.kill();
+    let mut command = server.place.command();
+    let (status, text) = common::Process::spawn(command.arg("--memory-limit=67108864")).end();
+    assert_eq!(status.code(), Some(11), "{text}");
+    assert!(text.contains("with --memory-limit") && !text.contains("MemoryMax"), "{text}");
 }

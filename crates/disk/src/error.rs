@@ -19,12 +19,14 @@ pub enum Error {
     /// Replaying the logs needs more memory than the process may use. Both values are in bytes.
     #[error(
         "the memory limit (bytes) is {limit}, but {needed} is required to replay the WAL: raise it \
-         with systemd's MemoryMax= or Docker's --memory until a checkpoint has been written"
+         with {} until a checkpoint has been written",
+        memory_setting()
     )]
     Memory { limit: u64, needed: u64 },
     #[error(
         "the memory limit (bytes) is {limit}, but the keys and their history need {needed}: raise \
-         it with systemd's MemoryMax= or Docker's --memory"
+         it with {}",
+        memory_setting()
     )]
     IndexMemory { limit: u64, needed: u64 },
     #[error(
@@ -175,6 +177,15 @@ fn remedy(is_full: bool) -> &'static str {
 
 fn holder(pid: &Option<u32>) -> String {
     pid.map_or_else(String::new, |pid| format!(" (process {pid})"))
+}
+
+/// What has set the memory limit.
+fn memory_setting() -> &'static str {
+    if cored_os::is_memory_limit_stated() {
+        "--memory-limit"
+    } else {
+        "systemd's MemoryMax= or Docker's --memory"
+    }
 }
 
 /// The exit code when acknowledged data is corrupt or missing.

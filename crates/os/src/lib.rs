@@ -14,5 +14,7 @@ mod memory;
 pub use clock::{Clock, monotonic_ns, timestamp, unix_ms};
 pub use cpu::{CpuSample, thread_cpu_time};
 pub use machine::{allow_huge_pages, cpus, kernel, raise};
-pub use memory::{MemoryMeter, MemoryUse, memory_bytes, state_memory_limit};
+pub use memory::{
+    MemoryMeter, MemoryUse, is_memory_limit_stated, memory_bytes, state_memory_limit,
+};
 pub use rustix::process::Resource;

@@ -147,6 +147,11 @@ pub fn state_memory_limit(bytes: u64) {
     STATED_LIMIT_BYTES.store(bytes, Relaxed);
 }
 
+/// Whether [`memory_bytes`] is the [stated limit](state_memory_limit).
+pub fn is_memory_limit_stated() -> bool {
+    memory_bytes() == STATED_LIMIT_BYTES.load(Relaxed)
+}
+
 /// The machine's memory, or the lowest limit of the process's cgroups (v1 or v2) if that is less.
 pub fn memory_bytes() -> u64 {
     MemoryMeter::open().lowest_limit_bytes(&read)
