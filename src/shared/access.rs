@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use std::net::IpAddr;
 use std::sync::LazyLock;
 
-use cored_config::Config;
+use cored_config::{Config, Url};
 use cored_frontend::Access;
 
 /// A machine's own names come first in `/etc/hosts`. A list of blocked sites can follow, with millions.
@@ -30,9 +30,17 @@ pub(crate) fn of(config: &Config) -> Access {
     // The listen URLs add nothing, because their hosts are addresses or `localhost`.
     let urls = config.advertise_client_urls.iter().chain(&config.advertise_peer_urls);
     own_hosts.extend(urls.map(|url| url.host.clone()));
+    // With --listen-client-http-urls, the other client URLs serve only gRPC.
+    let http_urls = if config.listen_client_http_urls.is_empty() {
+        &config.listen_client_urls
+    } else {
+        &config.listen_client_http_urls
+    };
     Access {
         origins: config.cors.clone(),
         hosts: config.host_whitelist.clone(),
+        checks_hosts_with_tls: !config.host_whitelist.is_empty()
+            && http_urls.iter().all(Url::is_secure),
         own_hosts,
         no_gateway: !config.has_gateway,
     }

@@ -252,3 +252,38 @@ fn no_block_of_a_pem_file_is_skipped() {
     assert_eq!(authorities.each_ref().map(|it| is_admitted(it, 1)), [true; 3]);
     assert_eq!([7, 8].map(|serial| is_admitted(&authorities[0], serial)), [false; 2]);
 }
+
+#[test]
+fn a_host_whitelist_applies_with_tls_if_it_would_otherwise_restrict_nobody() {
+    let directory = common::directory();
+    let authority = Authority::new(directory.path(), "authority");
+    let own = authority.issue("server");
+    // The requests name `localhost`.
+    for (hosts, has_plaintext, expected) in
+        [("a.example", false, "421"), ("localhost", false, "200"), ("a.example", true, "200")]
+    {
+        let place = ServerSetup::new();
+        let mut urls = format!("https://127.0.0.1:{}", place.client);
+        if has_plaintext {
+            urls += &format!(",http://127.0.0.1:{}", common::free_port());
+        }
+        let server = Server::start_in(place, |command| {
+            command.args([flag("cert-file", &own.cert_file), flag("key-file", &own.key_file)]);
+            command.args(["--listen-client-urls", &urls, "--host-whitelist", hosts]);
+        });
+        for (path, expected) in [("/", expected), ("/health", "200")] {
+            let mut connection = connect(server.port(), &authority.client(None));
+            let line = get_status_line(&mut connection, path).expect("a response");
+            assert!(line.contains(expected), "{urls} {hosts} {path}: {line}");
+        }
+    }
+}
+
+#[test]
+fn cipher_flags_without_tls_are_reported() {
+    for flag in ["--tls-min-version=TLS1.3", "--cipher-suites=TLS_AES_128_GCM_SHA256"] {
+        let server = Server::start_with(|command| _ = command.arg(flag));
+        let log = server.process.output.text();
+        assert!(log.contains("flag applies to no listener"), "{log}");
+    }
+}

@@ -371,7 +371,8 @@ const FLAGS: &[Flag] = &[
         Form::Text,
         "Comma-separated host names and addresses accepted by the JSON gateway and HTTP endpoints,\n\
          or * for all, which is etcd's default. If empty, local clients and browsers must use an address\n\
-         or one of this member's names. Protects against DNS rebinding. Does not apply to gRPC or TLS.",
+         or one of this member's names. Protects against DNS rebinding. Does not apply to gRPC, nor to TLS\n\
+         if a client URL serves HTTP without it.",
     ),
     etcd(SECURITY, "tls-min-version", "TLS1.2", Form::Text, "Minimum version: TLS1.2 or TLS1.3."),
     etcd(

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::flag_values::Values;
 use super::url::Url;
+use super::{Level, Notice};
 
 /// TLS settings for client or peer connections. The flags named below are the client ones; the peer
 /// flags are prefixed with `peer-`.
@@ -237,6 +238,22 @@ pub(super) fn check_peer_restrictions(tls: &Tls, is_secure: bool) -> Result<(), 
         reject_any(&[revoked, names], "peers need no certificate. Add --peer-trusted-ca-file")
     } else {
         reject_public_authorities(tls, "peer-")
+    }
+}
+
+/// Warns of the flags that choose how to encrypt, for a member without a TLS listener. They are no error,
+/// because they keep nobody out, and installers pass them whether or not TLS is on.
+pub(super) fn warn_of_unused_ciphers(tls: &Tls, notices: &mut Vec<Notice>) {
+    let flags = [
+        (tls.min != Version::Tls12, "--tls-min-version"),
+        (tls.max != Version::Tls13, "--tls-max-version"),
+        (!tls.cipher_suites.is_empty(), "--cipher-suites"),
+    ];
+    for (is_given, flag) in flags {
+        if is_given {
+            let text = "flag applies to no listener, because none uses TLS";
+            notices.push(Notice { level: Level::Warn, text, key: "flag", value: flag.to_owned() });
+        }
     }
 }
 

@@ -125,6 +125,9 @@ pub(super) fn config(
         .iter()
         .for_each(|url| warn_of_unused(&peer_tls, url, &UNUSED_BY_PEERS, notices));
     client_urls().for_each(|url| warn_of_unused(&client_tls, url, &UNUSED_BY_CLIENTS, notices));
+    if !client_urls().chain(&listen_peer_urls).chain(&listen_metrics_urls).any(Url::is_secure) {
+        tls::warn_of_unused_ciphers(&client_tls, notices);
+    }
     warn(values, initial_cluster.len(), notices);
     let quota_bytes = quota(values, notices);
     let max_request_bytes = max_request_bytes(values, notices);

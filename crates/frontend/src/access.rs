@@ -24,6 +24,8 @@ pub struct Access {
     pub origins: Vec<String>,
     /// `--host-whitelist`: the only hosts that are served without TLS, or `*` for all.
     pub hosts: Vec<String>,
+    /// Whether `hosts` applies with TLS too, because it would otherwise restrict nobody.
+    pub checks_hosts_with_tls: bool,
     /// The names that this member knows as its own, which apply if `hosts` is empty.
     pub own_hosts: Vec<String>,
     /// `--enable-grpc-gateway=false`: nothing is served under `/v3/`.
@@ -41,7 +43,7 @@ pub(super) struct Sender {
 }
 
 impl Access {
-    /// Returns why a plaintext request for `path` is rejected, if its host may have been rebound.
+    /// Returns why a request for `path` is rejected, if its host may have been rebound.
     pub(super) fn rejection<B>(
         &self,
         request: &Request<B>,
@@ -60,15 +62,26 @@ impl Access {
         // The response echoes the host, so truncate it to the maximum length of a DNS name.
         let host = &host[..host.floor_char_boundary(255)];
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
+        let enable_tls = if self.checks_hosts_with_tls {
+            ""
+        } else {
+            "- Enable TLS, then any HTTPS request will be allowed.\n"
+        };
         Some(format!(
             "\ncored received your request, but the Host header was unrecognized.\n\n\
              To fix this, choose one of the following options:\n\
-             - Enable TLS, then any HTTPS request will be allowed.\n\
+             {enable_tls}\
              - Add the hostname you want to use to the whitelist in settings.\n  \
              - e.g. cored --host-whitelist {host:?}\n  \
              - Only the listed names and addresses are then served, or all with '*'.\n\n\
              This requirement has been added to help prevent \"DNS Rebinding\" attacks (CVE-2018-5702).\n\n"
         ))
+    }
+
+    /// Whether a request for `path` is checked for its host although it has come with TLS. Probes and
+    /// scrapers use addresses that the list cannot know.
+    pub(super) fn checks_secure(&self, path: &str, sender: Sender) -> bool {
+        self.checks_hosts_with_tls && !sender.is_monitoring && !is_public(path)
     }
 
     fn serves<B>(&self, authority: &str, request: &Request<B>, path: &str, sender: Sender) -> bool {

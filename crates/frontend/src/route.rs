@@ -64,7 +64,7 @@ async fn respond<B: IncomingBody>(
         is_monitoring,
         has_certificate: origin.has_certificate,
     };
-    if !origin.is_secure
+    if (!origin.is_secure || access.checks_secure(&path, sender))
         && let Some(rejection) = access.rejection(&request, &path, sender)
     {
         return endpoints::text(StatusCode::MISDIRECTED_REQUEST, rejection);
