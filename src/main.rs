@@ -77,6 +77,10 @@ fn run() -> ExitCode {
         }
         return Tool::parse().run();
     }
+    if let Some(name) = setting_without_utf8() {
+        print_stderr(&format!("cored: {name} is not valid UTF-8\n"));
+        return ExitCode::from(USAGE);
+    }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
     match cored_config::read(arguments, environment, process::limits::usable_cpus()) {
         Ok((mut config, mut notices)) => {
@@ -123,6 +127,22 @@ fn run() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Names the first argument or variable of the server that is not UTF-8. Converted, a path would name
+/// another file. The value is not shown, because it may be a password.
+fn setting_without_utf8() -> Option<String> {
+    if let Some(position) = std::env::args_os().skip(1).position(|it| it.to_str().is_none()) {
+        return Some(format!("argument {}", position + 1));
+    }
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_string_lossy();
+        let name = name.trim_start_matches('\u{feff}');
+        if (name.starts_with("ETCD_") || name.starts_with("CORED_")) && value.to_str().is_none() {
+            return Some(format!("the variable {name:?}"));
+        }
+    }
+    None
 }
 
 /// Starts a thread that returns freed memory to the OS once a second. The allocator would otherwise

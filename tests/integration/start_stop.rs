@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
@@ -475,4 +476,18 @@ fn pause_under_load(stops: usize) {
             wait_for_every_writer();
         }
     });
+}
+
+#[test]
+fn a_setting_that_is_not_utf8_is_rejected() {
+    let place = ServerSetup::new();
+    let path = place.directory.path().join(std::ffi::OsStr::from_bytes(b"caf\xe9"));
+    for command in
+        [place.command().arg("--data-dir").arg(&path), place.command().env("ETCD_WAL_DIR", &path)]
+    {
+        let mut process = Process::spawn(command);
+        assert!(!process.output.wait_for(common::READY, 0), "it has started");
+        let (status, text) = process.end();
+        assert!(status.code() == Some(2) && text.contains("is not valid UTF-8"), "{text}");
+    }
 }
