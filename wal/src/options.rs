@@ -4,7 +4,6 @@
 use crate::buffer::BLOCK_BYTES;
 use crate::error::Error;
 use crate::owner::Owner;
-use crate::record::Sequence;
 
 /// The smallest segment: space for a header, the carried state and one group.
 pub const SEGMENT_BYTES_MIN: u64 = 16 * 1024;
@@ -41,7 +40,7 @@ pub struct Options {
     pub seal_after_ms: u64,
     /// Any earlier result of [`Log::durable`](crate::Log::durable) for this log, which the caller has
     /// kept elsewhere, or 0. Recovery fails if the log ends before this record.
-    pub known_durable: Sequence,
+    pub known_durable: u64,
 }
 
 impl Default for Options {
@@ -56,7 +55,7 @@ impl Default for Options {
             second_write_bytes: 16 << 10,
             salt: 0,
             seal_after_ms: 1000,
-            known_durable: Sequence(0),
+            known_durable: 0,
         }
     }
 }

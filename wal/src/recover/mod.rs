@@ -175,12 +175,12 @@ pub(crate) fn recover<D: Disk>(
         }
     }
     tail.check_for_data_loss(&chain, &found, options)?;
-    if options.known_durable.0 >= chain.missing() {
+    if options.known_durable >= chain.missing() {
         let segment = found.headers.get(found.current).map_or(1, |header| header.segment);
         return Err(Error::Truncated {
             file: segment::file_name(options.log, segment),
             offset_bytes: found.offset_bytes,
-            durable: options.known_durable.0,
+            durable: options.known_durable,
         });
     }
     found.recovered.torn = tail.torn(options);

@@ -4,7 +4,7 @@
 use std::thread;
 
 use cored_wal::testing::{Crash, MemoryDisk};
-use cored_wal::{BLOCK_BYTES, Error, Options, Sequence};
+use cored_wal::{BLOCK_BYTES, Error, Options};
 
 use crate::model::{DATA, Model, corruption_location, open, options, written};
 
@@ -308,7 +308,7 @@ fn foreign_logs_are_rejected() {
 #[test]
 fn a_known_durable_record_shows_the_loss_of_any_suffix() {
     let (disk, model, options) = sixty_four_kib();
-    let options = Options { known_durable: Sequence(model.acknowledged), ..options };
+    let options = Options { known_durable: model.acknowledged, ..options };
     assert_eq!(open(&copy(&disk), &options).expect("intact").items, model.items);
     let mut truncated = 0;
     for segment in disk.segments().into_iter().rev() {

@@ -33,7 +33,7 @@ pub trait LogDirectory: Sync {
         known_durable: Sequence,
         visit: impl FnMut(Record<'_>),
     ) -> Result<RecoverySummary, cored_wal::Error> {
-        let options = Options { log, owner, known_durable, ..Options::default() };
+        let options = Options { log, owner, known_durable: known_durable.0, ..Options::default() };
         Log::verify(self.disk(log)?, options, visit)
     }
 }

@@ -248,7 +248,7 @@ impl<L: LogDirectory> Startup<'_, L> {
     }
 
     fn options(&self, log: u16) -> Options {
-        let known_durable = self.ends.of(log);
+        let known_durable = self.ends.of(log).0;
         Options { log, owner: self.identity.owner(), known_durable, ..self.options.clone() }
     }
 }
