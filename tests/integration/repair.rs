@@ -132,7 +132,10 @@ fn a_watch_that_needs_a_corrupt_value_resumes_at_another_member() {
     let watch = common::Process::spawn(&mut watch);
     assert!(watch.output.wait_for(&balance(ACCOUNTS - 1), 0), "{}", watch.output.text().len());
     let expected = (0..ACCOUNTS).map(|at| format!("PUT\n{}\n{}\n", account(at), balance(at)));
-    assert!(watch.output.text() == expected.collect::<String>());
+    // Standard error says why the watch has moved.
+    let text = watch.output.text();
+    let events = text.split_inclusive('\n').filter(|line| !line.starts_with("Warning: "));
+    assert!(events.collect::<String>() == expected.collect::<String>());
     assert!(member.process.output.wait_for("found a corrupt checkpoint", 0));
 }
 
