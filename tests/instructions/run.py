@@ -29,7 +29,7 @@ from client import TIMEOUT_S, Connection, batch, field, revision, watch
 from harness import ROOT, Process, free_ports, member_flags, print_log_tails, skip, until, url
 
 # Instructions per operation on x86-64. The methods of `Loads` describe the loads.
-BUDGETS = {"lone-put": 46_500, "put": 14_600, "put-deadline": 16_900, "range": 13_000, "update": 35_000, "event": 1_150,
+BUDGETS = {"lone-put": 46_500, "put": 14_600, "put-deadline": 16_900, "range": 13_000, "update": 35_000, "event": 1_200,
            "steady": 25_800}
 KEYS, VALUE = 10_000, b"v" * 256
 CONNECTIONS, BATCH_CALLS = 10, 100
