@@ -434,7 +434,8 @@ fn the_survivor_of_a_cluster_with_users_names_a_command_that_gives_a_backup() {
     let port = cluster.ports()[0];
     wait_until("it gives advice", || save(port).is_err_and(|error| error.contains(advice)));
 
-    cluster.members[0].process.kill();
+    // A paused member could resume, so the flag is rejected while its port is open.
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
     let copy = ServerSetup::new();
     let mut cp = std::process::Command::new("cp");
     cp.arg("-aT").arg(cluster.members[0].place.data()).arg(copy.data());
