@@ -339,8 +339,11 @@ pub const SUITES: &[Suite] = &[
         about: "the guide that migrates three kubeadm nodes from etcd, while a client writes and watches",
         mode: Mode::Foreground,
         seconds: 300,
-        needs: &[ROOT, IP, CURL, YAML, DEBUG, ETCD, API_SERVER],
-        steps: &["KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/kubeadm.py target/debug"],
+        needs: &[ROOT, IP, CURL, YAML, RELEASE, ETCD, API_SERVER],
+        // An API server exits unless its hundreds of connections work within its own time limit.
+        steps: &[
+            "KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/kubeadm.py target/release",
+        ],
     },
     Suite {
         name: "programs",
